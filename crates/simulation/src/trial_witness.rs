@@ -1,4 +1,4 @@
-//! Who watches trials of a spec: whether all run what they should.
+//! Checks the rollout invariants, I15 to I19.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,192 +12,192 @@ use crate::plan::Millis;
 use crate::trials::Wish;
 use crate::witness::Seen;
 
-/// How long a leader may take to take out of the overrides what is over.
+/// How long the leader may take to remove an expired rollout from the overrides.
 const LATE: Millis = 10_000;
 
 /// How long a node may keep running a canary that has ended, while no fault is in effect (invariant I16).
 const PROPAGATION_LIMIT: Millis = 10_000;
 
-/// A trial, as the overrides of all nodes together have it.
+/// The union of what all nodes' overrides have contained about one rollout.
 #[derive(Debug, Default)]
 struct Trial {
-    /// Who may run what is tried.
+    /// The nodes that may run the candidate.
     nodes: BTreeSet<NodeId>,
-    /// Its last wave, and since when.
+    /// The highest wave, and when it was first seen.
     wave: (usize, Millis),
-    /// Whether it goes out by itself, and nobody has asked for more.
+    /// Whether the rollout advances automatically and no client has requested its promotion.
     is_led: bool,
 }
 
-/// What was seen of trials so far, by the writes that began them.
+/// The history of all rollouts, each identified by the ID of the write that started it.
 #[derive(Debug, Default)]
 pub(crate) struct Trials {
     known: BTreeMap<u64, Trial>,
-    /// What leaders were asked, by the writes that follow, and during which trial.
+    /// For each write ID, the client's command and the rollout that was active when the leader received it.
     asked: BTreeMap<u64, (Wish, Option<u64>)>,
     /// When each canary was rolled back, replaced or promoted.
     over: BTreeMap<u64, Millis>,
-    /// The end of the last fault.
     calm_from: Millis,
     /// The highest revisions of the spec and of the overrides that a leader held when it committed a write.
     settled: Newest,
 }
 
-/// The revisions of a spec and of overrides.
+/// The revisions of the spec and of the overrides, if there is a spec.
 type Newest = Option<(Revision, Option<Revision>)>;
 
-fn newest(run: &Run) -> Newest {
-    let newest = |kind| run.documents.newest(kind).map(|newest| newest.revision());
-    let spec = newest(DocumentKind::Spec)?;
-    Some((spec, newest(DocumentKind::Overrides)))
+fn newest(process: &Run) -> Newest {
+    let head = |kind| process.documents.newest(kind).map(|head| head.revision());
+    let spec = head(DocumentKind::Spec)?;
+    Some((spec, head(DocumentKind::Overrides)))
 }
 
 impl Trials {
-    pub(crate) fn new(calm_from: Millis) -> Self {
+    pub(crate) fn new(faults_end_at: Millis) -> Self {
         Self {
-            calm_from,
+            calm_from: faults_end_at,
             ..Self::default()
         }
     }
 
-    /// A leader is asked something.
-    pub(crate) fn asked(&mut self, id: u64, wish: &Wish, run: &mut Run) {
-        let spec = run.documents.newest(DocumentKind::Spec);
-        let overrides = run.overrides();
+    /// Records a command that the leader has received.
+    pub(crate) fn asked(&mut self, id: u64, command: &Wish, process: &mut Run) {
+        let spec = process.documents.newest(DocumentKind::Spec);
+        let overrides = process.overrides();
         let rollout = spec.and_then(|spec| overrides.rollout_beside(spec.stamp().digest).cloned());
-        let trial = rollout.map(|rollout| number(&rollout));
-        if let (Wish::Promote, Some(trial)) = (wish, trial) {
-            self.known.entry(trial).or_default().is_led = false;
+        let rollout_id = rollout.map(|rollout| number(&rollout));
+        if let (Wish::Promote, Some(rollout_id)) = (command, rollout_id) {
+            self.known.entry(rollout_id).or_default().is_led = false;
         }
-        self.asked.insert(id, (wish.clone(), trial));
+        self.asked.insert(id, (command.clone(), rollout_id));
     }
 
-    /// A write is done.
-    pub(crate) fn written(&mut self, id: u64, run: &Run, written: &Written, now: Millis) -> Seen {
-        let header = &written.header;
+    /// Records an acknowledged write and checks it if it is a promotion.
+    pub(crate) fn written(&mut self, id: u64, process: &Run, receipt: &Written, now: Millis) -> Seen {
+        let header = &receipt.header;
         let is_spec = header.kind == DocumentKind::Spec;
         let before = header.parent.filter(|_| is_spec);
         let body = |revision| {
-            let document = run.documents.revision(DocumentKind::Spec, revision);
+            let document = process.documents.revision(DocumentKind::Spec, revision);
             document.ok().flatten()
         };
         let before = before.and_then(|parent| body(parent.revision));
         let after = body(header.stamp.revision).filter(|_| is_spec);
-        let is_other = before.as_ref().map(|before| before.stamp().digest)
+        let has_changed = before.as_ref().map(|before| before.stamp().digest)
             != after.as_ref().map(|after| after.stamp().digest);
         if let (Some(before), Some(after)) = (before, after) {
             self.is_promotion_in_order((before.body(), after.body()), now)?;
         }
         // A leader that was stalled acknowledges its write late, when it holds outdated revisions.
-        if let Some((spec, overrides)) = newest(run).filter(|_| written.committed) {
-            let settled = self.settled.get_or_insert((spec, overrides));
-            *settled = (settled.0.max(spec), settled.1.max(overrides));
+        if let Some((spec, overrides)) = newest(process).filter(|_| receipt.committed) {
+            let committed = self.settled.get_or_insert((spec, overrides));
+            *committed = (committed.0.max(spec), committed.1.max(overrides));
         }
-        let Some((wish, trial)) = self.asked.get(&id) else {
+        let Some((command, rollout_id)) = self.asked.get(&id) else {
             return Ok(());
         };
-        let ends = match wish {
+        let ends_rollout = match command {
             Wish::Abort => true,
-            // The same text again ends nothing.
-            Wish::Promote | Wish::Replace { .. } => is_spec && is_other,
+            // Writing the same text again does not end a rollout.
+            Wish::Promote | Wish::Replace { .. } => is_spec && has_changed,
             Wish::Begin { .. } | Wish::Edit | Wish::Force => false,
         };
-        let trial = trial.filter(|_| ends && written.committed);
-        self.over.extend(trial.map(|trial| (trial, now)));
+        let rollout_id = rollout_id.filter(|_| ends_rollout && receipt.committed);
+        self.over.extend(rollout_id.map(|rollout_id| (rollout_id, now)));
         Ok(())
     }
 
-    /// A spec that was tried has all that the one before it had, since it was tried beside that one; and each wave was watched.
+    /// Checks that a promoted candidate contains every line of the spec that it replaces, and that its last wave was
+    /// observed for long enough (I17).
     fn is_promotion_in_order(&self, (before, after): (&str, &str), now: Millis) -> Seen {
-        let has = |text: &str, line: &str| text.lines().any(|other| other == line);
-        let promoted = after.lines().filter(|line| !has(before, line));
+        let has_line = |text: &str, line: &str| text.lines().any(|other| other == line);
+        let promoted = after.lines().filter(|line| !has_line(before, line));
         let mut promoted = promoted.filter_map(|line| line.strip_prefix("try ")?.parse().ok());
-        let Some(trial) = promoted.next_back() else {
+        let Some(rollout_id) = promoted.next_back() else {
             return Ok(());
         };
-        if let Some(line) = before.lines().find(|line| !has(after, line)) {
-            let what = format!("rollout {trial} was promoted over a spec with the line {line:?}, which it lacks");
-            return Err(("I17", what));
+        if let Some(line) = before.lines().find(|line| !has_line(after, line)) {
+            let message = format!("rollout {rollout_id} was promoted over a spec with the line {line:?}, which it lacks");
+            return Err(("I17", message));
         }
-        let known = self.known.get(&trial);
-        let hasty = known.filter(|known| known.is_led && now < known.wave.1 + SETTLE);
-        match hasty {
-            Some(known) => {
-                let what = format!("rollout {trial} was promoted before wave {} was observed", known.wave.0);
-                Err(("I17", what))
+        let observed = self.known.get(&rollout_id);
+        let premature = observed.filter(|observed| observed.is_led && now < observed.wave.1 + SETTLE);
+        match premature {
+            Some(observed) => {
+                let message = format!("rollout {rollout_id} was promoted before wave {} was observed", observed.wave.0);
+                Err(("I17", message))
             }
             None => Ok(()),
         }
     }
 
-    /// Takes note of the trial that a node has heard of.
+    /// Records the canaries and the wave of a rollout in a node's overrides.
     fn note(&mut self, rollout: &Rollout, now: Millis) {
         let wave = rollout.plan.as_ref().map(|plan| plan.wave);
-        let known = self.known.entry(number(rollout));
-        let known = known.or_insert_with(|| Trial {
+        let observed = self.known.entry(number(rollout));
+        let observed = observed.or_insert_with(|| Trial {
             is_led: wave.is_some(),
             wave: (0, now),
             ..Trial::default()
         });
-        known.nodes.extend(rollout.nodes.iter().cloned());
-        if let Some(wave) = wave.filter(|wave| *wave > known.wave.0) {
-            known.wave = (wave, now);
+        observed.nodes.extend(rollout.nodes.iter().cloned());
+        if let Some(wave) = wave.filter(|wave| *wave > observed.wave.0) {
+            observed.wave = (wave, now);
         }
     }
 
-    /// A node has done something.
-    pub(crate) fn stepped(&mut self, run: &mut Run, now: Millis) -> Seen {
-        let overrides = run.overrides();
+    /// Checks that a node may run the candidate that it runs (I15, I16), and that the candidate has all edits (I19).
+    pub(crate) fn stepped(&mut self, process: &mut Run, now: Millis) -> Seen {
+        let overrides = process.overrides();
         let Some(rollout) = &overrides.rollout else {
             return Ok(());
         };
         self.note(rollout, now);
-        let Some(tried) = run.tried(now) else {
+        let Some(candidate) = process.tried(now) else {
             return Ok(());
         };
-        let (id, trial) = (&run.id, tried.trial);
-        let nodes = self.known.get(&trial).map(|known| &known.nodes);
+        let (id, rollout_id) = (&process.id, candidate.trial);
+        let nodes = self.known.get(&rollout_id).map(|observed| &observed.nodes);
         if !nodes.is_some_and(|nodes| nodes.contains(id)) {
-            return Err(("I15", format!("{id} runs rollout {trial}, whose canaries are {nodes:?}")));
+            return Err(("I15", format!("{id} runs rollout {rollout_id}, whose canaries are {nodes:?}")));
         }
-        let both = newest(run).zip(self.settled);
-        let has_all = both.is_some_and(|(has, settled)| has.0 >= settled.0 && has.1 >= settled.1);
-        let is_overdue = |ended: &Millis| now > self.calm_from.max(*ended) + PROPAGATION_LIMIT;
-        let ended = self.over.get(&trial);
-        if ended.is_some_and(|ended| has_all || is_overdue(ended)) {
-            return Err(("I16", format!("{id} runs rollout {trial}, which has ended")));
+        let heads = newest(process).zip(self.settled);
+        let is_up_to_date = heads.is_some_and(|(local, committed)| local.0 >= committed.0 && local.1 >= committed.1);
+        let is_overdue = |ended_at: &Millis| now > self.calm_from.max(*ended_at) + PROPAGATION_LIMIT;
+        let ended_at = self.over.get(&rollout_id);
+        if ended_at.is_some_and(|ended_at| is_up_to_date || is_overdue(ended_at)) {
+            return Err(("I16", format!("{id} runs rollout {rollout_id}, which has ended")));
         }
-        let ends = rollout.provenance.until_ms;
-        if ends.is_some_and(|ends| i64::try_from(now).unwrap_or(i64::MAX) >= ends) {
-            return Err(("I16", format!("{id} runs rollout {trial} after its deadline")));
+        let deadline = rollout.provenance.until_ms;
+        if deadline.is_some_and(|deadline| i64::try_from(now).unwrap_or(i64::MAX) >= deadline) {
+            return Err(("I16", format!("{id} runs rollout {rollout_id} after its deadline")));
         }
-        let Some(text) = tried.text else {
-            let what = format!("{id} runs rollout {trial}, which is based on a different spec");
-            return Err(("I16", what));
+        let Some(text) = candidate.text else {
+            let message = format!("{id} runs rollout {rollout_id}, which is based on a different spec");
+            return Err(("I16", message));
         };
-        let edits = tried.spec.body().lines();
+        let edits = candidate.spec.body().lines();
         let mut edits = edits.filter(|line| line.starts_with("edit "));
         match edits.find(|edit| !text.lines().any(|line| line == *edit)) {
-            Some(edit) => Err(("I19", format!("{id} runs rollout {trial} without {edit}"))),
+            Some(edit) => Err(("I19", format!("{id} runs rollout {rollout_id} without {edit}"))),
             None => Ok(()),
         }
     }
 
-    /// The end, long after all faults.
-    pub(crate) fn ended<'r>(runs: impl Iterator<Item = &'r mut Run>, now: Millis) -> Seen {
-        for run in runs {
-            let spec = run.documents.newest(DocumentKind::Spec);
+    /// Checks at the end of the simulation that every rollout has ended or is waiting for an operator (I18).
+    pub(crate) fn ended<'r>(processes: impl Iterator<Item = &'r mut Run>, now: Millis) -> Seen {
+        for process in processes {
+            let spec = process.documents.newest(DocumentKind::Spec);
             let spec = spec.map(|spec| spec.stamp().digest);
-            let overrides = run.overrides();
+            let overrides = process.overrides();
             let Some(rollout) = &overrides.rollout else {
                 continue;
             };
-            let then = i64::try_from(now.saturating_sub(LATE)).unwrap_or(i64::MAX);
-            let is_beside = spec.is_some_and(|spec| rollout.change_of(spec).is_some());
-            let waits = rollout.plan.is_none() && is_beside && rollout.provenance.holds(then);
-            if !waits {
-                let what = format!("rollout {} has not ended and is not waiting for an operator", number(rollout));
-                return Err(("I18", format!("{}: {what}", run.id)));
+            let cutoff = i64::try_from(now.saturating_sub(LATE)).unwrap_or(i64::MAX);
+            let matches_spec = spec.is_some_and(|spec| rollout.change_of(spec).is_some());
+            let is_waiting = rollout.plan.is_none() && matches_spec && rollout.provenance.holds(cutoff);
+            if !is_waiting {
+                let message = format!("rollout {} has not ended and is not waiting for an operator", number(rollout));
+                return Err(("I18", format!("{}: {message}", process.id)));
             }
         }
         Ok(())

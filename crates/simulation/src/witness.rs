@@ -1,4 +1,4 @@
-//! Who watches: after each step it looks whether an invariant is broken.
+//! Checks the invariants of ARCHITECTURE.md after each step and at the end of a simulation.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,21 +11,19 @@ use crate::plan::{Millis, Plan};
 use crate::trial_witness::Trials;
 use crate::world::outcast;
 
-/// A broken invariant.
+/// An invariant violation, which ends the simulation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
-    /// Which, as ARCHITECTURE.md numbers it.
+    /// The invariant's ID in ARCHITECTURE.md, such as `I4`.
     pub invariant: &'static str,
-    /// When.
     pub at: Millis,
-    /// What was seen.
     pub what: String,
 }
 
-/// How long an election takes at most: two questions, and a pause that is too short to be noticed.
+/// The maximum duration of an election: two request rounds and a stall too short to be detected.
 const ELECTION: Millis = 4_000;
 
-/// A write that a client was told of.
+/// A write that was acknowledged to its client.
 #[derive(Debug, Clone)]
 struct Acknowledged {
     kind: DocumentKind,
@@ -33,32 +31,33 @@ struct Acknowledged {
     is_committed: bool,
 }
 
-/// What was seen so far.
+/// The history of a simulation, against which each new state is checked. Maps are keyed by node index unless noted.
 #[derive(Debug, Default)]
 pub(crate) struct Witness {
-    /// Whether clients insist in this simulation: then what was committed may lose.
+    /// Whether the plan has forced writes, which may turn committed revisions into conflicts.
     has_force: bool,
     terms: BTreeMap<usize, Term>,
-    /// The highest to which the fleet has come.
+    /// The highest plausible term that any node has stored.
     highest: Term,
-    /// Nodes that have a term to which it has not.
+    /// The nodes on which the plan has stored an implausible term.
     far: BTreeSet<usize>,
     claims: BTreeMap<usize, Term>,
     generations: BTreeMap<usize, u64>,
     held: BTreeMap<(usize, DocumentKind), BTreeSet<Stamp>>,
     acknowledged: Vec<Acknowledged>,
-    /// The node that was tried alone, and what it wrote then.
+    /// The node that came from another fleet, and the revisions that it wrote there.
     strangers: Option<(usize, BTreeSet<Stamp>)>,
-    /// What was in each node's line of specs last.
+    /// Each node's spec lineage at its last check.
     lines: BTreeMap<usize, BTreeSet<Stamp>>,
     has_trials: bool,
     pub(crate) trials: Trials,
-    /// When each node last heard nobody lead.
+    /// When each node last had no reachable leader.
     deaf: BTreeMap<usize, Millis>,
-    /// Of a write under way: how many were acknowledged when it began.
+    /// For each pending write ID, the number of writes that had been acknowledged when it started.
     begun: BTreeMap<u64, usize>,
 }
 
+/// The result of a check. The error holds the ID of the violated invariant and a message.
 pub(crate) type Seen = Result<(), (&'static str, String)>;
 
 impl Witness {
@@ -71,246 +70,249 @@ impl Witness {
         }
     }
 
+    /// Returns the numbers of acknowledged and of committed writes.
     pub(crate) fn acknowledged(&self) -> (usize, usize) {
-        let committed = self.acknowledged.iter().filter(|one| one.is_committed);
+        let committed = self.acknowledged.iter().filter(|write| write.is_committed);
         (self.acknowledged.len(), committed.count())
     }
 
-    /// A node is given a term that cannot be true, and keeps it.
+    /// Exempts `node` from I12, because the plan stores an implausible term on it.
     pub(crate) fn has_far_term(&mut self, node: usize) {
         self.far.insert(node);
     }
 
-    /// A node was tried alone, and has written this.
-    pub(crate) fn has_strangers(&mut self, node: usize, written: BTreeSet<Stamp>) {
-        self.strangers = Some((node, written));
+    /// Records the revisions that `node` wrote in another fleet.
+    pub(crate) fn has_strangers(&mut self, node: usize, revisions: BTreeSet<Stamp>) {
+        self.strangers = Some((node, revisions));
     }
 
-    /// A node has started.
-    pub(crate) fn started(&mut self, node: usize, run: &Run) -> Seen {
-        let before = self.generations.insert(node, run.generation);
-        if let Some(before) = before.filter(|before| *before >= run.generation) {
-            let generation = run.generation;
-            let what = format!("n{node} starts with generation {generation} after {before}");
-            return Err(("I5", what));
+    /// Checks that a restarted node has a higher generation (I5) and still has its documents.
+    pub(crate) fn started(&mut self, node: usize, process: &Run) -> Seen {
+        let previous = self.generations.insert(node, process.generation);
+        if let Some(previous) = previous.filter(|previous| *previous >= process.generation) {
+            let generation = process.generation;
+            let message = format!("n{node} starts with generation {generation} after {previous}");
+            return Err(("I5", message));
         }
-        self.documents(node, run)
+        self.documents(node, process)
     }
 
-    /// A node has done something.
-    pub(crate) fn stepped(&mut self, node: usize, run: &mut Run, now: Millis) -> Seen {
+    /// Checks a node's term, claim and canary after it has handled an event.
+    pub(crate) fn stepped(&mut self, node: usize, process: &mut Run, now: Millis) -> Seen {
         if self.has_trials {
-            self.trials.stepped(run, now)?;
+            self.trials.stepped(process, now)?;
         }
-        if !run.hears_leader() {
+        if !process.hears_leader() {
             self.deaf.insert(node, now);
         }
-        let Ok(term) = run.documents.highest_term() else {
-            // It has no power, and is about to be gone.
+        let Ok(term) = process.documents.highest_term() else {
+            // The disk has lost power, so the process is about to stop.
             return Ok(());
         };
-        let before = self.terms.insert(node, term).unwrap_or_default();
-        if term < before {
-            return Err(("I1", format!("the term of n{node} decreased from {before} to {term}")));
+        let previous = self.terms.insert(node, term).unwrap_or_default();
+        if term < previous {
+            return Err(("I1", format!("the term of n{node} decreased from {previous} to {term}")));
         }
         if !self.far.contains(&node) {
             if is_far_above(term, self.highest) {
-                let what = format!(
+                let message = format!(
                     "n{node} accepted term {term}, but the fleet's highest term is {}",
                     self.highest
                 );
-                return Err(("I12", what));
+                return Err(("I12", message));
             }
             self.highest = self.highest.max(term);
         }
-        let Some(claim) = run.claim() else {
+        let Some(claim) = process.claim() else {
             return Ok(());
         };
         if claim > term {
-            let what = format!("n{node} claims term {claim}, but only term {term} is durable");
-            return Err(("I1", what));
+            let message = format!("n{node} claims term {claim}, but only term {term} is durable");
+            return Err(("I1", message));
         }
-        let before = self.claims.insert(node, claim).unwrap_or_default();
-        if claim < before {
-            let what = format!("n{node} claims term {claim} after {before}");
-            return Err(("I1", what));
+        let previous = self.claims.insert(node, claim).unwrap_or_default();
+        if claim < previous {
+            let message = format!("n{node} claims term {claim} after {previous}");
+            return Err(("I1", message));
         }
         Ok(())
     }
 
-    /// A node takes over at `now`, in a fleet of `nodes`, since a majority has said that it hears nobody lead.
-    pub(crate) fn elected(&self, node: usize, nodes: usize, now: Millis) -> Seen {
-        let deaf = self.deaf.values().filter(|at| **at + ELECTION >= now);
-        let hearing = nodes.saturating_sub(deaf.count());
-        match hearing * 2 > nodes {
+    /// Checks that `node` did not win a succession while a majority of the fleet could reach a leader (I20).
+    pub(crate) fn elected(&self, node: usize, fleet_size: usize, now: Millis) -> Seen {
+        let leaderless = self.deaf.values().filter(|at| **at + ELECTION >= now);
+        let with_leader = fleet_size.saturating_sub(leaderless.count());
+        match with_leader * 2 > fleet_size {
             true => Err((
                 "I20",
-                format!("n{node} took over although {hearing} of {nodes} nodes can reach a leader"),
+                format!("n{node} took over although {with_leader} of {fleet_size} nodes can reach a leader"),
             )),
             false => Ok(()),
         }
     }
 
-    /// The documents of a node have changed.
-    pub(crate) fn documents(&mut self, node: usize, run: &Run) -> Seen {
-        // What is observed is nobody's write, and may be dropped.
+    /// Checks that a node has not lost a revision (I4) or adopted one from a revoked node (I11) or another fleet (I14).
+    pub(crate) fn documents(&mut self, node: usize, process: &Run) -> Seen {
+        // Only the spec is checked. Endpoints are not written by clients and may be dropped.
         let kind = DocumentKind::Spec;
-        // What cannot be read is not gone.
-        let Ok(_) = run.documents.history(kind) else {
+        // An unreadable disk does not mean that revisions are lost.
+        let Ok(_) = process.documents.history(kind) else {
             return Ok(());
         };
-        let holds = holds(&run.documents, kind);
-        if holds.contains(&outcast::stamp()) {
-            let what = format!("n{node} accepted {kind} from a revoked node");
-            return Err(("I11", what));
+        let stored = holds(&process.documents, kind);
+        if stored.contains(&outcast::stamp()) {
+            let message = format!("n{node} accepted {kind} from a revoked node");
+            return Err(("I11", message));
         }
-        let before = self.held.entry((node, kind)).or_default();
-        if let Some(gone) = before.difference(&holds).next() {
-            let what = format!("n{node} lost {kind} {gone}: it is in neither the history nor the conflicts");
-            return Err(("I4", what));
+        let previous = self.held.entry((node, kind)).or_default();
+        if let Some(lost) = previous.difference(&stored).next() {
+            let message = format!("n{node} lost {kind} {lost}: it is in neither the history nor the conflicts");
+            return Err(("I4", message));
         }
-        *before = holds;
-        self.strangers_stay_out(node, &line(&run.documents, kind))
+        *previous = stored;
+        self.strangers_stay_out(node, &line(&process.documents, kind))
     }
 
-    /// What a majority has stored does not give way to what was written in another fleet.
-    fn strangers_stay_out(&mut self, node: usize, line: &BTreeSet<Stamp>) -> Seen {
-        let Some((joined, strangers)) = &self.strangers else {
+    /// Checks that no committed revision was replaced by a revision of another fleet (I14).
+    fn strangers_stay_out(&mut self, node: usize, lineage: &BTreeSet<Stamp>) -> Seen {
+        let Some((foreign_node, foreign_revisions)) = &self.strangers else {
             return Ok(());
         };
-        let before = self.lines.insert(node, line.clone()).unwrap_or_default();
-        let committed = self.acknowledged.iter().filter(|one| one.is_committed);
-        let mut committed = committed.map(|one| one.stamp);
-        let gone = committed.find(|stamp| before.contains(stamp) && !line.contains(stamp));
-        // Those that it took over when there was no identity yet are its own by now, whatever is written by force after them.
-        let mut came = line.intersection(strangers);
-        match (gone, came.find(|stranger| !before.contains(stranger))) {
-            (Some(gone), Some(stranger)) if node != *joined => Err((
+        let previous = self.lines.insert(node, lineage.clone()).unwrap_or_default();
+        let committed = self.acknowledged.iter().filter(|write| write.is_committed);
+        let mut committed = committed.map(|write| write.stamp);
+        let lost = committed.find(|revision_id| previous.contains(revision_id) && !lineage.contains(revision_id));
+        // Foreign revisions that the node adopted before the fleet had an identity count as its own, whatever forced
+        // writes follow.
+        let mut adopted = lineage.intersection(foreign_revisions);
+        match (lost, adopted.find(|foreign| !previous.contains(foreign))) {
+            (Some(lost), Some(foreign)) if node != *foreign_node => Err((
                 "I14",
                 format!(
-                    "n{node} replaced committed revision {gone} with {stranger} from another fleet"
+                    "n{node} replaced committed revision {lost} with {foreign} from another fleet"
                 ),
             )),
             _ => Ok(()),
         }
     }
 
-    /// A client's write begins.
     pub(crate) fn begin(&mut self, id: u64) {
         self.begun.insert(id, self.acknowledged.len());
     }
 
-    /// A client is told that its write is done.
+    /// Records an acknowledged write, and checks that it descends from all writes committed before it started (I4).
     pub(crate) fn written(
         &mut self,
         (id, now): (u64, Millis),
         node: usize,
-        run: &Run,
-        written: &Written,
+        process: &Run,
+        receipt: &Written,
     ) -> Seen {
-        let (kind, stamp) = (written.header.kind, written.header.stamp);
-        let begun = self.begun.remove(&id).unwrap_or_default();
-        if written.committed && !self.has_force && !kind.is_observed() {
-            let ancestry: BTreeSet<_> = run.documents.ancestry(kind, stamp).into_iter().collect();
-            let before = self.acknowledged.iter().take(begun);
-            let mut before = before.filter(|one| one.is_committed && one.kind == kind);
-            let missing = before.find(|one| !ancestry.contains(&one.stamp));
+        let (kind, revision_id) = (receipt.header.kind, receipt.header.stamp);
+        let earlier_count = self.begun.remove(&id).unwrap_or_default();
+        if receipt.committed && !self.has_force && !kind.is_observed() {
+            let ancestry: BTreeSet<_> = process.documents.ancestry(kind, revision_id).into_iter().collect();
+            let earlier = self.acknowledged.iter().take(earlier_count);
+            let mut earlier = earlier.filter(|write| write.is_committed && write.kind == kind);
+            let missing = earlier.find(|write| !ancestry.contains(&write.stamp));
             if let Some(missing) = missing {
-                let what = format!(
-                    "n{node} committed {kind} {stamp}, which does not descend from {}, committed \
+                let message = format!(
+                    "n{node} committed {kind} {revision_id}, which does not descend from {}, committed \
                      before the write started",
                     missing.stamp
                 );
-                return Err(("I4", what));
+                return Err(("I4", message));
             }
         }
         if self.has_trials {
-            self.trials.written(id, run, written, now)?;
+            self.trials.written(id, process, receipt, now)?;
         }
         self.acknowledged.push(Acknowledged {
             kind,
-            stamp,
-            is_committed: written.committed,
+            stamp: revision_id,
+            is_committed: receipt.committed,
         });
         Ok(())
     }
 
-    /// The end, long after all faults: the nodes are all up.
-    pub(crate) fn ended(&self, runs: &[&Run]) -> Seen {
-        let Some(first) = runs.first() else {
+    /// Checks that the fleet has converged at the end of the simulation, when all nodes are running.
+    pub(crate) fn ended(&self, processes: &[&Run]) -> Seen {
+        let Some(first) = processes.first() else {
             return Ok(());
         };
-        let leaders: Vec<_> = runs.iter().filter(|run| run.is_leader()).collect();
+        let leaders: Vec<_> = processes.iter().filter(|process| process.is_leader()).collect();
         if leaders.len() != 1 {
             return Err(("I2", format!("{} leaders at the end", leaders.len())));
         }
-        for run in runs {
-            if run.leader() != first.leader() {
-                let what = format!("{} disagrees about the leader", run.id);
-                return Err(("I2", what));
+        for process in processes {
+            if process.leader() != first.leader() {
+                let message = format!("{} disagrees about the leader", process.id);
+                return Err(("I2", message));
             }
-            for other in runs {
-                let seen = run.view.member(&other.id);
-                let generation = seen.map(|member| member.report.generation);
+            for other in processes {
+                let member = process.view.member(&other.id);
+                let generation = member.map(|member| member.report.generation);
                 if generation != Some(other.generation) {
-                    let what = format!("{} sees generation {generation:?} of {}", run.id, other.id);
-                    return Err(("I5", what));
+                    let message = format!("{} sees generation {generation:?} of {}", process.id, other.id);
+                    return Err(("I5", message));
                 }
             }
         }
-        self.can_write(runs)?;
+        self.can_write(processes)?;
         for kind in KINDS {
-            let head = |run: &Run| run.documents.newest(kind).map(|newest| newest.stamp());
-            let wanted = head(first);
-            if let Some(run) = runs.iter().find(|run| head(run) != wanted) {
-                let found = head(run);
-                let what = format!(
-                    "{} has {kind} {found:?}, but {} has {wanted:?}",
-                    run.id, first.id
+            let head = |process: &Run| process.documents.newest(kind).map(|newest| newest.stamp());
+            let expected = head(first);
+            if let Some(process) = processes.iter().find(|process| head(process) != expected) {
+                let actual = head(process);
+                let message = format!(
+                    "{} has {kind} {actual:?}, but {} has {expected:?}",
+                    process.id, first.id
                 );
-                return Err(("I3", what));
+                return Err(("I3", message));
             }
         }
-        self.all_is_kept(runs)
+        self.all_is_kept(processes)
     }
 
-    /// With everybody there, the leader has a majority, and nobody's seeds are asked for any more.
-    fn can_write(&self, runs: &[&Run]) -> Seen {
-        let mut leaders = runs.iter().filter(|run| run.is_leader());
-        if let Some(leader) = leaders.find(|run| !run.view.has_majority()) {
-            let known = leader.view.known_count();
-            let what = format!(
-                "leader {} has no quorum: too few of its {known} members are live",
+    /// Checks that the leader has a quorum and that every node was admitted, so that none still depends on its seeds
+    /// (I13).
+    fn can_write(&self, processes: &[&Run]) -> Seen {
+        let mut leaders = processes.iter().filter(|process| process.is_leader());
+        if let Some(leader) = leaders.find(|process| !process.view.has_majority()) {
+            let member_count = leader.view.known_count();
+            let message = format!(
+                "leader {} has no quorum: too few of its {member_count} members are live",
                 leader.id
             );
-            return Err(("I13", what));
+            return Err(("I13", message));
         }
-        let new = runs.iter().find(|run| run.is_new());
-        new.map_or(Ok(()), |run| {
-            Err(("I13", format!("{} was never admitted to the quorum", run.id)))
+        let unadmitted = processes.iter().find(|process| process.is_new());
+        unadmitted.map_or(Ok(()), |process| {
+            Err(("I13", format!("{} was never admitted to the quorum", process.id)))
         })
     }
 
-    fn all_is_kept(&self, runs: &[&Run]) -> Seen {
+    /// Checks that every node has every acknowledged spec, and every committed spec in its lineage (I4).
+    fn all_is_kept(&self, processes: &[&Run]) -> Seen {
         let kind = DocumentKind::Spec;
-        for run in runs {
-            let holds = holds(&run.documents, kind);
-            let line = line(&run.documents, kind);
-            for one in self.acknowledged.iter().filter(|one| one.kind == kind) {
-                let stamp = one.stamp;
-                if !holds.contains(&stamp) {
-                    let what = format!(
-                        "{kind} {stamp} was acknowledged, but {} has lost it",
-                        run.id
+        for process in processes {
+            let stored = holds(&process.documents, kind);
+            let lineage = line(&process.documents, kind);
+            for write in self.acknowledged.iter().filter(|write| write.kind == kind) {
+                let revision_id = write.stamp;
+                if !stored.contains(&revision_id) {
+                    let message = format!(
+                        "{kind} {revision_id} was acknowledged, but {} has lost it",
+                        process.id
                     );
-                    return Err(("I4", what));
+                    return Err(("I4", message));
                 }
-                if one.is_committed && !self.has_force && !line.contains(&stamp) {
-                    let what = format!(
-                        "{kind} {stamp} was committed, but {} has it as a conflict",
-                        run.id
+                if write.is_committed && !self.has_force && !lineage.contains(&revision_id) {
+                    let message = format!(
+                        "{kind} {revision_id} was committed, but {} has it as a conflict",
+                        process.id
                     );
-                    return Err(("I4", what));
+                    return Err(("I4", message));
                 }
             }
         }
@@ -318,14 +320,14 @@ impl Witness {
     }
 }
 
-/// All stamps in the line.
+/// Returns the IDs of the newest revision and its ancestors.
 fn line(documents: &Documents, kind: DocumentKind) -> BTreeSet<Stamp> {
     let newest = documents.newest(kind).map(|newest| newest.stamp());
     let ancestry = newest.map_or_else(Vec::new, |newest| documents.ancestry(kind, newest));
     ancestry.into_iter().chain(newest).collect()
 }
 
-/// All that is held: in the line with its body, or as a conflict.
+/// Returns the IDs of all stored revisions, in the history or in the conflicts.
 fn holds(documents: &Documents, kind: DocumentKind) -> BTreeSet<Stamp> {
     let history = documents.history(kind).unwrap_or_default();
     let conflicts = documents.conflicts(kind);

@@ -1,4 +1,4 @@
-//! What a run fetches: revisions that it lacks, and conflicts that others keep.
+//! Fetches missing revisions and conflicts from peers.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use super::{Effect, FETCH_DEADLINE, KINDS, Purpose, Run, nonsense};
 use crate::packet::{Answer, Reply, Request};
 
 impl Run {
-    /// Asks for what is due: repairs and conflicts.
+    /// Starts the repairs and conflict syncs that are due.
     pub(super) fn pump(&mut self) {
         for index in 0..KINDS.len() {
             if self.fetches[index].is_none() {
@@ -27,11 +27,11 @@ impl Run {
         self.gather_on();
     }
 
-    /// Whether a fetch is one that a flaw leaves out.
+    /// Returns whether an injected flaw suppresses `fetch`.
     fn leaves_out(&self, fetch: &Fetch) -> bool {
-        let keeping = self.setting.keeping;
+        let injector = self.setting.keeping;
         let missing = || self.documents.missing(fetch.kind()).unwrap_or_default();
-        keeping.0.is_some() && keeping.leaves_out(missing().contains(&fetch.stamp()))
+        injector.0.is_some() && injector.leaves_out(missing().contains(&fetch.stamp()))
     }
 
     pub(super) fn fetch_on(&mut self, index: usize) {
@@ -62,10 +62,10 @@ impl Run {
     pub(super) fn take_in(&mut self, reply: Reply) -> Result<(), RepairError> {
         match reply? {
             Answer::Document(document, ancestry) => {
-                let (kind, stamp) = (document.kind(), document.stamp());
+                let (kind, revision_id) = (document.kind(), document.stamp());
                 let ancestry = self.setting.keeping.ancestry(&ancestry);
                 repair::take_in(&self.documents, *document, ancestry)?;
-                self.note(|| format!("fetched {kind} {stamp}"));
+                self.note(|| format!("fetched {kind} {revision_id}"));
                 self.effects.push(Effect::Changed);
                 self.effects.push(Effect::Look);
                 Ok(())
@@ -78,57 +78,57 @@ impl Run {
         let now = self.setting.clock.now();
         while self.visit.is_none() {
             let view = Arc::clone(&self.view);
-            let gather::Next::Visit(visit) = self.gathering.next(&view, &self.documents, now)
+            let gather::Next::Visit(sync) = self.gathering.next(&view, &self.documents, now)
             else {
                 return;
             };
-            match self.way(visit.from()) {
+            match self.way(sync.from()) {
                 Some(to) => {
-                    let request = Request::Conflicts { kind: visit.kind() };
-                    self.visit = Some(visit);
+                    let request = Request::Conflicts { kind: sync.kind() };
+                    self.visit = Some(sync);
                     self.ask(to, request, FETCH_DEADLINE, Purpose::List);
                 }
                 None => self
                     .gathering
-                    .ended(visit, Err(GatherError::NotConnected), now),
+                    .ended(sync, Err(GatherError::NotConnected), now),
             }
         }
     }
 
     pub(super) fn visit_answered(&mut self, reply: Reply) {
-        let Some(mut visit) = self.visit.take() else {
+        let Some(mut sync) = self.visit.take() else {
             return;
         };
         let result = match reply {
-            Ok(Answer::Conflicts(stamps)) => {
-                visit.listed(stamps);
+            Ok(Answer::Conflicts(revision_ids)) => {
+                sync.listed(revision_ids);
                 Ok(())
             }
             Ok(Answer::Document(document, _)) => {
                 self.effects.push(Effect::Changed);
                 self.effects.push(Effect::Look);
-                visit.fetched(&self.documents, Ok(*document))
+                sync.fetched(&self.documents, Ok(*document))
             }
             Ok(_) => Err(nonsense().into()),
-            Err(error) => visit.fetched(&self.documents, Err(error)),
+            Err(error) => sync.fetched(&self.documents, Err(error)),
         };
-        let next = result.map(|()| visit.next_stamp(&self.documents));
+        let next = result.map(|()| sync.next_stamp(&self.documents));
         let now = self.setting.clock.now();
-        match (next, self.way(visit.from())) {
-            (Ok(Some(stamp)), Some(to)) => {
+        match (next, self.way(sync.from())) {
+            (Ok(Some(revision_id)), Some(to)) => {
                 let request = Request::Fetch {
-                    kind: visit.kind(),
-                    stamp: Some(stamp),
+                    kind: sync.kind(),
+                    stamp: Some(revision_id),
                 };
-                self.visit = Some(visit);
+                self.visit = Some(sync);
                 self.ask(to, request, FETCH_DEADLINE, Purpose::Gather);
             }
             (Ok(Some(_)), None) => {
-                let lost = Err(GatherError::NotConnected);
-                self.gathering.ended(visit, lost, now);
+                let result = Err(GatherError::NotConnected);
+                self.gathering.ended(sync, result, now);
             }
-            (Ok(None), _) => self.gathering.ended(visit, Ok(()), now),
-            (Err(error), _) => self.gathering.ended(visit, Err(error), now),
+            (Ok(None), _) => self.gathering.ended(sync, Ok(()), now),
+            (Err(error), _) => self.gathering.ended(sync, Err(error), now),
         }
     }
 }

@@ -1,4 +1,5 @@
-//! One run of a node: the real machines, and what they wait for. What they want done comes out as effects.
+//! A simulated agent process. It drives the production state machines, tracks their pending calls, and emits an
+//! [`Effect`] for every action on the outside world.
 
 mod catching_up;
 mod publisher;
@@ -35,29 +36,29 @@ use crate::plan::Millis;
 use publisher::Publisher;
 use writing::Writing;
 
-/// The kinds of document that the simulation writes: one that needs a majority, one that is observed, one that says who tries
-/// another of the first kind, and one that came later.
+/// The documents that the simulation writes: the spec, which needs a quorum; the endpoints, which do not; the
+/// overrides, which define rollouts; and the blocklist, which was added in a later release.
 pub(crate) const KINDS: [DocumentKind; 4] = [
     DocumentKind::Spec,
     DocumentKind::Endpoints,
     DocumentKind::Overrides,
     DocumentKind::Blocks,
 ];
-/// The addresses of machines that are gone begin here.
+/// The index offset for the addresses of decommissioned seeds.
 const GONE: usize = 100;
-/// A term to which no fleet comes.
+/// A term that no fleet can reach legitimately.
 const FAR_TERM: Term = Term(1 << 50);
-/// How long a fetch may take: a connection that carries nothing breaks sooner than the deadline of the call.
+/// Shorter than the real fetch timeout, because the keep-alive closes a dead connection first.
 const FETCH_DEADLINE: Millis = 5_000;
 
-/// Something that a run wants done.
+/// An action or notification that a process passes to the event loop.
 #[derive(Debug)]
 pub(crate) enum Effect {
     Send {
         to: usize,
         packet: Packet,
     },
-    /// The call ends without an answer after so long.
+    /// Fails the call if it has no reply after the given time.
     Expire {
         call: u64,
         after: Millis,
@@ -66,20 +67,19 @@ pub(crate) enum Effect {
         call: u64,
         request: CloudRequest,
     },
-    /// Look around soon.
+    /// Schedules an early refresh.
     Look,
     Written {
         id: u64,
         result: Result<Written, WriteError>,
     },
-    /// A document has been changed here.
     Changed,
-    /// It has begun to lead, since a majority hears nobody lead.
+    /// The node has become the leader through a succession.
     Elected,
     Note(String),
 }
 
-/// What an answer that is waited for is for.
+/// The operation that is waiting for a reply. A `usize` is an index into [`KINDS`].
 #[derive(Debug)]
 enum Purpose {
     Heads(usize, NodeId),
@@ -92,29 +92,27 @@ enum Purpose {
     Cloud,
     /// A promise that confirms the term.
     Vote(NodeId),
-    /// An attempt to take over, by its number.
+    /// A succession attempt, identified by its number.
     Succession(u64, NodeId),
 }
 
-/// What a node is started with.
 #[derive(Debug)]
 pub(crate) struct Setting {
     pub(crate) index: usize,
     pub(crate) nodes: usize,
-    /// Whether most of its seeds are of machines that are gone.
+    /// Whether two of the node's three seeds are decommissioned machines.
     pub(crate) is_new: bool,
     pub(crate) fleet: FleetName,
     pub(crate) clock: Clock,
     pub(crate) detection: Millis,
-    /// Grows with each run of any node.
+    /// A number that identifies this process among all processes of all nodes.
     pub(crate) epoch: u64,
     pub(crate) keeping: Keeping,
-    /// Whether it knows whom the fleet has thrown out.
     pub(crate) knows_outcast: bool,
     pub(crate) is_traced: bool,
 }
 
-/// One run of a node, from its start to its end.
+/// The volatile state of a node, which is lost when the node stops.
 #[derive(Debug)]
 pub(crate) struct Run {
     setting: Setting,
@@ -136,11 +134,10 @@ pub(crate) struct Run {
     read: trying::Read,
     inquiry: Inquiry,
     succession: Option<Succession>,
-    /// How often it has tried to take over.
     attempts: u64,
-    /// The term that it was promised last, until it has looked.
+    /// The term won in the last succession, until the next refresh consumes it.
     elected: Option<Term>,
-    /// Whether it refuses whom the fleet has thrown out.
+    /// Whether the node rejects connections from the revoked node.
     pub(crate) knows_outcast: bool,
     calls: BTreeMap<u64, Purpose>,
     next_call: u64,
@@ -157,24 +154,24 @@ pub(crate) fn index_of(id: &NodeId) -> Option<usize> {
 }
 
 pub(crate) fn address(index: usize) -> SocketAddr {
-    let last = u8::try_from(index + 1).unwrap_or(u8::MAX);
-    SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, last)), 7400)
+    let last_octet = u8::try_from(index + 1).unwrap_or(u8::MAX);
+    SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, last_octet)), 7400)
 }
 
 fn seconds(millis: Millis) -> Duration {
     Duration::from_millis(millis)
 }
 impl Run {
-    /// Starts on what `storage` has.
+    /// Starts a process from the state in `storage`.
     pub(crate) fn start(
-        setting: Setting,
+        process_config: Setting,
         storage: &Arc<dyn Storage>,
     ) -> Result<Option<Self>, StoreError> {
-        let Some(id) = node_id(setting.index) else {
+        let Some(id) = node_id(process_config.index) else {
             return Ok(None);
         };
-        let clock = setting.clock.clone();
-        let (begun, knows_outcast) = (clock.now(), setting.knows_outcast);
+        let clock = process_config.clock.clone();
+        let (started_at, has_revocation_list) = (clock.now(), process_config.knows_outcast);
         let generation = storage.begin_generation(&id, clock.now_ms())?;
         let documents = Documents::load(
             Arc::clone(storage),
@@ -183,56 +180,56 @@ impl Run {
             Arc::default(),
         )?;
         let documents = Arc::new(documents);
-        if !setting.knows_outcast && setting.keeping.asks_first() {
+        if !process_config.knows_outcast && process_config.keeping.asks_first() {
             documents.revocation_check().begin();
         }
         let report = NodeReport {
             is_settling: true,
-            ..blank_report(id.clone(), generation, address(setting.index))
+            ..blank_report(id.clone(), generation, address(process_config.index))
         };
-        let own = OwnReport::new(report, Arc::default());
+        let local_report = OwnReport::new(report, Arc::default());
         let timing = Timing::default();
-        let config = MembershipConfig {
+        let membership_config = MembershipConfig {
             me: id.clone(),
             timing,
             retention: MEMBER_RETENTION,
             removed: |_| None,
         };
         let membership = Membership::new(
-            config,
+            membership_config,
             Arc::clone(storage),
             Arc::clone(&documents),
-            Arc::clone(&own),
+            Arc::clone(&local_report),
             clock,
         )?;
         let view = Arc::new(membership.first_view()?);
         let interval = timing.gossip_interval;
-        let courses = KINDS.map(|kind| Course::new(kind, interval / 4, interval * 2));
-        let gossip = Gossip::new(setting.index, generation, own.read(), setting.detection);
+        let repairs = KINDS.map(|kind| Course::new(kind, interval / 4, interval * 2));
+        let gossip = Gossip::new(process_config.index, generation, local_report.read(), process_config.detection);
         Ok(Some(Self {
-            next_call: setting.epoch << 32,
-            setting,
+            next_call: process_config.epoch << 32,
+            setting: process_config,
             id,
             generation,
             documents,
             membership,
-            own,
+            own: local_report,
             view,
             gossip,
             links: HashMap::new(),
             ready: [None; KINDS.len()],
             writes: [const { None }; KINDS.len()],
-            courses: courses.into(),
+            courses: repairs.into(),
             fetches: [const { None }; KINDS.len()],
             gathering: Gathering::new(interval * 2),
             visit: None,
             publisher: Publisher::default(),
             read: trying::Read::default(),
-            inquiry: Inquiry::new(false, begun),
+            inquiry: Inquiry::new(false, started_at),
             succession: None,
             attempts: 0,
             elected: None,
-            knows_outcast,
+            knows_outcast: has_revocation_list,
             calls: BTreeMap::new(),
             effects: vec![Effect::Look],
             is_look_due: false,
@@ -243,49 +240,49 @@ impl Run {
         self.setting.epoch
     }
 
-    fn note(&mut self, words: impl FnOnce() -> String) {
+    fn note(&mut self, message: impl FnOnce() -> String) {
         if self.setting.is_traced {
-            self.effects.push(Effect::Note(words()));
+            self.effects.push(Effect::Note(message()));
         }
     }
 
-    /// The claim that gossip has of it.
+    /// Returns the term that this node claims in gossip.
     pub(crate) fn claim(&self) -> Option<Term> {
         self.own.read().report.claim
     }
 
-    /// Looks around, and publishes what is new.
+    /// Updates the membership view, gossips any changes and starts all work that is due.
     pub(crate) fn look(&mut self, now: Millis) {
         let seeds = (0..self.setting.nodes.min(3)).map(|index| {
-            let is_gone = self.setting.is_new && index > 0;
-            let address = address(if is_gone { GONE + index } else { index });
+            let is_decommissioned = self.setting.is_new && index > 0;
+            let address = address(if is_decommissioned { GONE + index } else { index });
             (address.to_string(), vec![address])
         });
-        let around = Surroundings {
+        let inputs = Surroundings {
             heard: self.gossip.heard(now, self.setting.keeping),
             links: self.links.clone(),
             own_addresses: HashSet::from([address(self.setting.index)]),
             seeds: ResolvedSeeds::new(seeds),
         };
-        let looked = self.membership.look(&around);
-        let is_to_ask = looked.is_to_ask;
-        if *self.view != looked.view {
-            let before = Arc::clone(&self.view);
-            self.view = Arc::new(looked.view);
-            let (was, is) = (&before.leadership.role, &self.view.leadership.role);
-            if was != is {
-                let words = format!("{is:?}");
-                self.note(|| words);
+        let update = self.membership.look(&inputs);
+        let should_start_succession = update.is_to_ask;
+        if *self.view != update.view {
+            let previous = Arc::clone(&self.view);
+            self.view = Arc::new(update.view);
+            let (old_role, new_role) = (&previous.leadership.role, &self.view.leadership.role);
+            if old_role != new_role {
+                let message = format!("{new_role:?}");
+                self.note(|| message);
             }
         }
-        if self.gossip.publish(looked.facts) {
+        if self.gossip.publish(update.facts) {
             self.gossip_to_live();
         }
         let elected = self.elected.take().map(Role::Leader);
         if elected.is_some_and(|elected| elected == self.view.leadership.role) {
             self.effects.push(Effect::Elected);
         }
-        if is_to_ask {
+        if should_start_succession {
             self.ask_who_leads();
         }
         self.ask_first();
@@ -309,7 +306,7 @@ impl Run {
         }
     }
 
-    /// Says goodbye.
+    /// Announces a graceful shutdown.
     pub(crate) fn leave(&mut self) {
         self.own.change(|facts| {
             facts.has_left = true;
@@ -320,24 +317,24 @@ impl Run {
         }
     }
 
-    /// Its disk does not answer: it says so, and follows whoever leads now.
+    /// Reports the hung disk in gossip and follows whichever node leads now.
     pub(crate) fn step_back(&mut self, now: Millis) {
         let facts = hanging::say(&self.gossip.said());
         if self.gossip.publish(facts) {
             self.gossip_to_live();
         }
-        let heard = self.gossip.heard(now, self.setting.keeping);
+        let gossip = self.gossip.heard(now, self.setting.keeping);
         let mut view = View::clone(&self.view);
-        view.leadership = hanging::follow(&heard, &self.id, view.leadership.term);
+        view.leadership = hanging::follow(&gossip, &self.id, view.leadership.term);
         self.view = Arc::new(view);
     }
 
-    /// Whether it has never been counted in a majority.
+    /// Returns whether the node has not yet been admitted to the quorum.
     pub(crate) fn is_new(&self) -> bool {
-        self.view.own().is_none_or(|own| own.report.is_new)
+        self.view.own().is_none_or(|member| member.report.is_new)
     }
 
-    /// Is called by a peer with a term that cannot be true.
+    /// Handles a request with an implausible term from `caller`.
     pub(crate) fn hear_far_term(&mut self, caller: usize) {
         if self.setting.keeping.believes_any_term() {
             self.take_far_term();
@@ -347,14 +344,13 @@ impl Run {
         self.answer(caller, call, Request::Heads { term: FAR_TERM });
     }
 
-    /// Comes to have a term that cannot be true.
     pub(crate) fn take_far_term(&mut self) {
-        // A disk that refuses is noticed by whoever needs it.
+        // A disk error is reported by the next operation that needs the disk.
         let _ = self.documents.raise_term(FAR_TERM);
         self.effects.push(Effect::Look);
     }
 
-    /// The index of whom it takes for the leader.
+    /// Returns the index of the node that this node considers the leader.
     pub(crate) fn leader(&self) -> Option<usize> {
         index_of(self.view.leadership.leader.as_ref()?)
     }
@@ -363,62 +359,62 @@ impl Run {
         self.view.leadership.is_leader()
     }
 
-    /// The way to a peer, as the links have it.
+    /// Returns the index of peer `id` if its link can be used for a call.
     fn way(&self, id: &NodeId) -> Option<usize> {
         let index = index_of(id)?;
         let link = self.links.get(&address(index))?;
-        let is_there = link.peer.is_some() && !matches!(link.state, LinkState::Refused { .. });
-        is_there.then_some(index)
+        let is_usable = link.peer.is_some() && !matches!(link.state, LinkState::Refused { .. });
+        is_usable.then_some(index)
     }
 
-    fn ask(&mut self, to: usize, request: Request, deadline: Millis, purpose: Purpose) {
+    fn ask(&mut self, to: usize, request: Request, timeout: Millis, pending: Purpose) {
         let call = self.next_call;
         self.next_call += 1;
-        self.calls.insert(call, purpose);
+        self.calls.insert(call, pending);
         let packet = Packet::Request { call, request };
         self.effects.push(Effect::Send { to, packet });
         self.effects.push(Effect::Expire {
             call,
-            after: deadline,
+            after: timeout,
         });
     }
 
-    /// A call that is still waited for gets no answer any more.
+    /// Fails `call` with a timeout if it is still pending.
     pub(crate) fn expire(&mut self, call: u64) {
         self.reply(call, Err(AskError::TimedOut(seconds(FETCH_DEADLINE))));
     }
 
-    /// The answer to a call, or what became of it.
+    /// Passes the result of `call` to the operation that is waiting for it.
     pub(crate) fn reply(&mut self, call: u64, reply: Reply) {
-        let Some(purpose) = self.calls.remove(&call) else {
+        let Some(pending) = self.calls.remove(&call) else {
             return;
         };
-        match purpose {
+        match pending {
             Purpose::Heads(index, id) => {
-                let heads = reply.and_then(|answer| match answer {
+                let heads = reply.and_then(|response| match response {
                     Answer::Heads(heads) => Ok(heads),
                     _ => Err(nonsense()),
                 });
-                if let Some(writing) = &mut self.writes[index] {
-                    writing.answers.push((id, heads));
-                    writing.waits_for -= 1;
-                    if writing.waits_for == 0 {
+                if let Some(active) = &mut self.writes[index] {
+                    active.answers.push((id, heads));
+                    active.waits_for -= 1;
+                    if active.waits_for == 0 {
                         self.heads_are_in(index);
                     }
                 }
             }
             Purpose::FetchForWrite(index) => {
-                let taken = self.take_in(reply);
-                if let Some(writing) = &self.writes[index] {
-                    let step = writing.write.fetched(taken);
+                let adopted = self.take_in(reply);
+                if let Some(active) = &self.writes[index] {
+                    let step = active.write.fetched(adopted);
                     self.go_on(index, step);
                 }
             }
             Purpose::Push(index, id, push) => self.push_answered(index, id, push, reply),
             Purpose::Repair(index) => {
-                let taken = self.take_in(reply);
+                let adopted = self.take_in(reply);
                 if let Some(mut fetch) = self.fetches[index].take() {
-                    match taken {
+                    match adopted {
                         Ok(()) => self.end_fetch(index, fetch, true),
                         Err(error) => {
                             fetch.failed(error);
@@ -436,7 +432,7 @@ impl Run {
         }
     }
 
-    /// What a peer asks.
+    /// Handles a peer's request and sends the reply.
     pub(crate) fn answer(&mut self, from: usize, call: u64, request: Request) {
         let Some(leader) = node_id(from) else {
             return;
@@ -451,7 +447,7 @@ impl Run {
                 document,
                 ancestry,
             } => {
-                let (kind, stamp) = (document.kind(), document.stamp());
+                let (kind, revision_id) = (document.kind(), document.stamp());
                 let document = (*document).clone();
                 let leader = answer::Leader {
                     id: &leader,
@@ -459,14 +455,14 @@ impl Run {
                     origin,
                 };
                 let stored = answer::store(&self.documents, leader, document, &ancestry);
-                self.note(|| format!("received {kind} {stamp} from n{from}: {stored:?}"));
+                self.note(|| format!("received {kind} {revision_id} from n{from}: {stored:?}"));
                 self.effects.push(Effect::Changed);
                 self.effects.push(Effect::Look);
                 stored
                     .map(|outcome| Answer::Pushed(outcome.into()))
                     .map_err(refused)
             }
-            Request::Fetch { kind, stamp } => answer::fetch(&self.documents, kind, stamp)
+            Request::Fetch { kind, stamp: revision_id } => answer::fetch(&self.documents, kind, revision_id)
                 .map(|(document, ancestry)| Answer::Document(Box::new(document), ancestry))
                 .map_err(refused),
             Request::Conflicts { kind } => {
@@ -488,41 +484,41 @@ fn nonsense() -> AskError {
     AskError::Nonsense("unexpected response type".to_owned())
 }
 
-/// How long an answer may take.
 const ANSWER_DEADLINE: Millis = 2_000;
 
 impl Run {
-    /// Asks those who are there, as long as it may not take documents.
+    /// Requests the revocation list from the live peers until the startup check has finished. The node accepts no
+    /// documents before then (I11).
     pub(super) fn ask_first(&mut self) {
         if self.documents.revocation_check().is_over() {
             return;
         }
         let view = Arc::clone(&self.view);
         for id in self.inquiry.to_ask(&view) {
-            let is_asked =
-                |purpose: &Purpose| matches!(purpose, Purpose::Vet(asked) if *asked == id);
-            if self.calls.values().any(is_asked) {
+            let is_pending =
+                |pending: &Purpose| matches!(pending, Purpose::Vet(asked) if *asked == id);
+            if self.calls.values().any(is_pending) {
                 continue;
             }
             if let Some(to) = self.way(&id) {
-                let purpose = Purpose::Vet(id);
-                self.ask(to, Request::ThrownOut, ANSWER_DEADLINE, purpose);
+                let pending = Purpose::Vet(id);
+                self.ask(to, Request::ThrownOut, ANSWER_DEADLINE, pending);
             }
         }
-        let left = self.inquiry.left(&view, self.setting.clock.now());
-        if left.is_some_and(|left| left.is_zero()) {
+        let remaining = self.inquiry.left(&view, self.setting.clock.now());
+        if remaining.is_some_and(|remaining| remaining.is_zero()) {
             self.documents.revocation_check().finish();
             self.note(|| "finished the revocation check and accepts documents".to_owned());
         }
     }
 
     pub(super) fn vetted(&mut self, id: NodeId, reply: Reply) {
-        let answer = reply.and_then(|answer| match answer {
-            Answer::ThrownOut(is_known) => Ok(is_known),
+        let result = reply.and_then(|result| match result {
+            Answer::ThrownOut(has_list) => Ok(has_list),
             _ => Err(nonsense()),
         });
-        if let Ok(is_known) = answer {
-            self.knows_outcast |= is_known;
+        if let Ok(has_list) = result {
+            self.knows_outcast |= has_list;
             self.inquiry.answered(id, self.setting.clock.now());
             self.ask_first();
         }

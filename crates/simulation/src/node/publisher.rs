@@ -51,7 +51,7 @@ impl Run {
         let Role::Leader(term) = self.view.leadership.role else {
             return;
         };
-        let is_busy = |purpose: &Purpose| matches!(purpose, Purpose::Cloud | Purpose::Vote(_));
+        let is_busy = |pending_call: &Purpose| matches!(pending_call, Purpose::Cloud | Purpose::Vote(_));
         if self.calls.values().any(is_busy) {
             return;
         }
@@ -127,7 +127,7 @@ impl Run {
 
     fn finish_vote(&mut self, next: AfterVote, is_won: bool) {
         self.calls
-            .retain(|_, purpose| !matches!(purpose, Purpose::Vote(_)));
+            .retain(|_, pending_call| !matches!(pending_call, Purpose::Vote(_)));
         match next {
             AfterVote::Read => {
                 self.publisher.is_confirmed = is_won;
@@ -175,8 +175,8 @@ impl Run {
             Verdict::Write(changes) => {
                 self.note(|| format!("writes {changes:?}"));
                 let changes = self.setting.keeping.batch(changes, &records);
-                let basis = self.basis(self.publisher.term_started);
-                self.call_cloud(CloudRequest::Change { changes, basis });
+                let quorum_context = self.basis(self.publisher.term_started);
+                self.call_cloud(CloudRequest::Change { changes, basis: quorum_context });
             }
             Verdict::Superseded(later) => {
                 self.note(|| format!("finds term {later} in DNS"));
@@ -188,18 +188,18 @@ impl Run {
         self.plan_move(association, unreachable);
     }
 
-    /// Moves the Elastic IP to this node if its holder is out of service.
+    /// Moves the Elastic IP to this node if its current holder is out of service.
     fn plan_move(&mut self, mut from: Option<Association>, unreachable: &BTreeSet<usize>) {
-        let (has_majority, now) = (self.view.has_majority(), self.setting.clock.now());
+        let (has_quorum, now) = (self.view.has_majority(), self.setting.clock.now());
         let fence = &mut self.publisher.fence;
-        fence.observe(ALLOCATION_ID, &mut from, has_majority, now);
+        fence.observe(ALLOCATION_ID, &mut from, has_quorum, now);
         let is_served = from.is_some_and(|Association { node, .. }| {
             let mut live = self.view.live();
             !unreachable.contains(&node)
                 || live.any(|member| index_of(&member.report.id) == Some(node))
         });
         if is_served {
-            return fence.set_quorum(has_majority, now);
+            return fence.set_quorum(has_quorum, now);
         }
         self.confirm_term(AfterVote::Move(PendingMove {
             from,
@@ -218,8 +218,8 @@ impl Run {
         let fence = &mut self.publisher.fence;
         fence.set_quorum(has_quorum || !self.setting.keeping.fences_addresses(), now);
         if fence.hold(ALLOCATION_ID, holds_dns, LEASE, now).is_none() {
-            let basis = self.basis(self.publisher.round_started);
-            self.call_cloud(CloudRequest::Move { from, to, basis });
+            let quorum_context = self.basis(self.publisher.round_started);
+            self.call_cloud(CloudRequest::Move { from, to, basis: quorum_context });
         }
     }
 

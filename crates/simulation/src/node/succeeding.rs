@@ -1,4 +1,4 @@
-//! How a run takes over from a leader that is not heard.
+//! Drives the succession protocol, by which a node takes over from an unreachable leader.
 
 use hafleet_cluster::machines::succession::{Next, Outcome, Succession};
 use hafleet_model::NodeId;
@@ -7,11 +7,10 @@ use super::{Effect, Purpose, Run, nonsense};
 use crate::packet::{Answer, Reply, Request};
 use crate::plan::Millis;
 
-/// How long each answer may take.
 const DEADLINE: Millis = 1_000;
 
 impl Run {
-    /// Asks the others whom they hear lead.
+    /// Starts a succession attempt by querying which leader each peer can reach.
     pub(super) fn ask_who_leads(&mut self) {
         let succession = Succession::begin(&self.id, &self.view);
         let peers = succession.peers();
@@ -25,7 +24,6 @@ impl Run {
         }
     }
 
-    /// Asks one that is connected.
     fn ask_in_succession(&mut self, id: NodeId, request: Request) {
         if let Some(to) = super::index_of(&id) {
             let purpose = Purpose::Succession(self.attempts, id);
@@ -33,9 +31,9 @@ impl Run {
         }
     }
 
-    /// An answer in the attempt `attempt`, which may be over.
+    /// Handles a peer's reply. Replies that belong to an earlier attempt are ignored.
     pub(super) fn succession_answered(&mut self, attempt: u64, id: &NodeId, reply: Reply) {
-        let keeping = self.setting.keeping;
+        let injector = self.setting.keeping;
         let Some(succession) = self
             .succession
             .as_mut()
@@ -43,14 +41,14 @@ impl Run {
         else {
             return;
         };
-        let next = match reply {
+        let action = match reply {
             Ok(Answer::Heads(_)) => succession.promised(id, true),
-            Ok(Answer::Leader(leader)) => succession.heard(id, Ok(keeping.heard(leader))),
+            Ok(Answer::Leader(leader)) => succession.heard(id, Ok(injector.heard(leader))),
             Ok(_) => succession.heard(id, Err(nonsense())),
             Err(_) if succession.term().is_some() => succession.promised(id, false),
             Err(error) => succession.heard(id, Err(error)),
         };
-        match next {
+        match action {
             Next::Wait => {}
             Next::AskPromises(peers) => match succession.promise(&self.documents) {
                 Ok(term) => {
@@ -71,18 +69,17 @@ impl Run {
             self.elected = Some(term);
             self.effects.push(Effect::Look);
         }
-        // The next tick is soon enough to try again.
+        // A failed attempt is retried on a later tick.
         self.membership.succession_ended(outcome);
     }
 
-    /// Whether it hears somebody lead, as far as it can tell.
     pub(crate) fn hears_leader(&self) -> bool {
         self.membership
             .leader_heard()
             .is_ok_and(|leader| leader.is_some())
     }
 
-    /// Is about to stop, and leaves leading to another.
+    /// Gives up leadership before a graceful shutdown.
     pub(crate) fn hand_over(&mut self, now: Millis) {
         self.own.hand_over();
         self.look(now);

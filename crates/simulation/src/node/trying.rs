@@ -1,4 +1,5 @@
-//! Trials of a spec: what a run does about them while it leads, and what it runs itself.
+//! Rollouts on a simulated node: the leader's API and control loop, and each node's choice between the spec and the
+//! candidate.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,30 +18,30 @@ use super::{KINDS, Run, node_id};
 use crate::plan::Millis;
 use crate::trials::Wish;
 
-/// How long what is over stays in the overrides.
+/// How long a finished rollout stays in the overrides.
 const LINGER: Millis = 3_000;
 
-/// How long a wave is watched.
+/// How long each wave is observed.
 pub(crate) const SETTLE: Millis = 2_000;
 
-/// What a run has read of the overrides.
+/// The cached overrides and the leader's rollout progress.
 #[derive(Debug, Default)]
 pub(super) struct Read {
     stamp: Option<Stamp>,
     overrides: Arc<Overrides>,
-    /// The last that were written here, and who has stored them.
+    /// The last overrides that this node wrote, and the nodes that stored them.
     stored: Option<(Stamp, BTreeSet<NodeId>)>,
-    /// What is still to be written for a client, once the overrides are.
+    /// The spec to write once the overrides have been written.
     next: Option<Next>,
-    /// The last candidate that was begun here.
+    /// The candidate of the last rollout that this node started.
     begun: Option<String>,
-    /// Since when the trial in them is known to be over.
+    /// When this node first saw that the rollout had ended.
     over_since: Option<Millis>,
-    /// The wave that it watches as the leader, of which trial, and since when.
+    /// The rollout ID and wave that this node is observing as the leader, and since when.
     watches: Option<((u64, usize), Millis)>,
 }
 
-/// A spec that a client has made.
+/// A client's spec write that waits for a write of the overrides.
 #[derive(Debug)]
 struct Next {
     id: u64,
@@ -50,18 +51,17 @@ struct Next {
     needs_commit: bool,
 }
 
-/// What a node runs in place of the fleet's spec.
+/// The candidate that a canary runs instead of the spec.
 #[derive(Debug)]
 pub(crate) struct Tried {
-    /// The write by which it began.
     pub(crate) trial: u64,
-    /// None where it does not follow from that spec.
+    /// The candidate's text, or `None` if it is not based on `spec`.
     pub(crate) text: Option<String>,
     /// The fleet's spec.
     pub(crate) spec: Arc<Document>,
 }
 
-/// The write by which a trial began: its comment has the number.
+/// Returns the ID of the write that started `rollout`, which is stored in its comment.
 pub(crate) fn number(rollout: &Rollout) -> u64 {
     rollout.provenance.comment.parse().unwrap_or_default()
 }
@@ -71,27 +71,27 @@ fn millis(now: Millis) -> i64 {
 }
 
 impl Run {
-    /// The newest overrides that it has.
+    /// Returns the newest stored overrides, parsing them only if they have changed.
     pub(crate) fn overrides(&mut self) -> Arc<Overrides> {
         let newest = self.documents.newest(DocumentKind::Overrides);
-        let stamp = newest.as_ref().map(|newest| newest.stamp());
-        if self.read.stamp != stamp {
+        let revision_id = newest.as_ref().map(|newest| newest.stamp());
+        if self.read.stamp != revision_id {
             let overrides = newest.and_then(|newest| Overrides::parse(newest.body()).ok());
             self.read.overrides = Arc::new(overrides.unwrap_or_default());
-            self.read.stamp = stamp;
+            self.read.stamp = revision_id;
         }
         Arc::clone(&self.read.overrides)
     }
 
-    /// What it runs in place of the fleet's spec, by the rule of agents. All count the time alike here: their clocks are no part of
-    /// this.
+    /// Returns the candidate that this node runs, using the same function as real agents. Clock skew is not modelled
+    /// here: all nodes use the simulation's time.
     pub(crate) fn tried(&mut self, now: Millis) -> Option<Tried> {
         let overrides = self.overrides();
         let rollout = overrides.rollout.as_ref()?;
         let spec = self.documents.newest(DocumentKind::Spec)?;
-        let keeping = self.setting.keeping;
+        let injector = self.setting.keeping;
         let (digest, now) = (spec.stamp().digest, millis(now));
-        let (digest, now, id) = keeping.looks_at(rollout, (digest, now, &self.id));
+        let (digest, now, id) = injector.looks_at(rollout, (digest, now, &self.id));
         let Wanted::Candidate(change) = wanted(false, digest, &overrides, now, &id) else {
             return None;
         };
@@ -102,8 +102,8 @@ impl Run {
         })
     }
 
-    /// Does what a client asks, as the leader's API does.
-    pub(crate) fn ask_for(&mut self, id: u64, wish: &Wish, now: Millis) {
+    /// Executes a client's command as the leader's API would.
+    pub(crate) fn ask_for(&mut self, id: u64, command: &Wish, now: Millis) {
         let stored = self.overrides();
         let Some(spec) = self.documents.newest(DocumentKind::Spec) else {
             return;
@@ -113,50 +113,50 @@ impl Run {
             return;
         }
         let mut overrides = Overrides::clone(&stored);
-        let (body, digest, keeping) = (spec.body(), spec.stamp().digest, self.setting.keeping);
+        let (body, digest, injector) = (spec.body(), spec.stamp().digest, self.setting.keeping);
         let rollout = overrides.rollout_beside(digest).cloned();
         let rollout = rollout.filter(|rollout| rollout.provenance.holds(millis(now)));
-        let mut tried = rollout.as_ref().and_then(|rollout| {
+        let mut candidate = rollout.as_ref().and_then(|rollout| {
             let change = rollout.change_of(digest)?;
             change.apply(body)
         });
         let mut expect = Expect::Revision(spec.revision());
-        if *wish == Wish::Promote && !keeping.promotes_beside() {
-            tried = tried.or_else(|| self.read.begun.clone());
+        if *command == Wish::Promote && !injector.promotes_beside() {
+            candidate = candidate.or_else(|| self.read.begun.clone());
             expect = Expect::Any;
         }
-        let next = match (wish, rollout, tried) {
-            (Wish::Begin { nodes, lasts }, ..) => {
+        let new_spec = match (command, rollout, candidate) {
+            (Wish::Begin { nodes, lasts: ttl }, ..) => {
                 let candidate = format!("{body}\ntry {id}");
                 self.read.begun = Some(candidate.clone());
-                let begun = begun(id, (body, &candidate), *nodes, (now, *lasts));
-                overrides.rollout = Some(Arc::new(begun));
+                let started = begun(id, (body, &candidate), *nodes, (now, *ttl));
+                overrides.rollout = Some(Arc::new(started));
                 None
             }
-            (Wish::Edit, rollout, tried) => {
+            (Wish::Edit, rollout, candidate) => {
                 let edited = |text: &str| format!("{text}\nedit {id}");
-                let next = edited(body);
-                if let (Some(rollout), Some(tried)) = (rollout, tried) {
-                    let tried = match keeping.edits_both() {
-                        true => edited(&tried),
-                        false => tried,
+                let new_spec = edited(body);
+                if let (Some(rollout), Some(candidate)) = (rollout, candidate) {
+                    let candidate = match injector.edits_both() {
+                        true => edited(&candidate),
+                        false => candidate,
                     };
-                    overrides.rollout = Some(Arc::new(rollout.edited((body, &next), &tried)));
+                    overrides.rollout = Some(Arc::new(rollout.edited((body, &new_spec), &candidate)));
                 }
-                Some(next)
+                Some(new_spec)
             }
-            (Wish::Promote, _, Some(tried)) => Some(tried),
+            (Wish::Promote, _, Some(candidate)) => Some(candidate),
             (Wish::Abort, Some(_), _) => {
                 overrides.take_back("it was aborted".to_owned(), millis(now));
                 None
             }
-            (Wish::Replace { text }, ..) => {
-                let next = format!("text {text}");
-                let rollout = overrides.rollout_beside(Digest::of(next.as_bytes()));
-                if rollout.is_some() && keeping.makes_way() {
+            (Wish::Replace { text: variant }, ..) => {
+                let new_spec = format!("text {variant}");
+                let rollout = overrides.rollout_beside(Digest::of(new_spec.as_bytes()));
+                if rollout.is_some() && injector.makes_way() {
                     overrides.take_back("another spec was written".to_owned(), millis(now));
                 }
-                Some(next)
+                Some(new_spec)
             }
             (Wish::Force, ..) => {
                 overrides.drop_rollout();
@@ -166,38 +166,38 @@ impl Run {
             }
             (Wish::Promote | Wish::Abort, ..) => return,
         };
-        self.read.next = next.map(|body| Next {
+        self.read.next = new_spec.map(|body| Next {
             id,
             body: body.into(),
             expect,
-            needs_commit: matches!(wish, Wish::Replace { .. }),
+            needs_commit: matches!(command, Wish::Replace { .. }),
         });
-        // Nodes that lack the end of a trial would begin it anew beside an earlier spec.
-        let is_told = !matches!(wish, Wish::Replace { .. })
-            || !keeping.makes_way()
-            || self.read.stamp.is_none_or(|stamp| self.is_certain(stamp));
-        match overrides == *stored && is_told {
+        // A node that missed the end of a rollout would resume it when an earlier spec is restored.
+        let is_replicated = !matches!(command, Wish::Replace { .. })
+            || !injector.makes_way()
+            || self.read.stamp.is_none_or(|revision_id| self.is_certain(revision_id));
+        match overrides == *stored && is_replicated {
             true => self.write_next(id, true),
             false => self.write_overrides(id, &overrides),
         }
     }
 
-    /// Whether the overrides with `stamp`, its newest ones, are certain to stay.
-    fn is_certain(&self, stamp: Stamp) -> bool {
+    /// Returns whether a quorum has stored `revision_id`, this node's newest overrides.
+    fn is_certain(&self, revision_id: Stamp) -> bool {
         let kind = DocumentKind::Overrides;
-        let mut newest: BTreeSet<NodeId> = self.view.holders(kind, stamp).cloned().collect();
-        newest.insert(self.id.clone());
+        let mut holders: BTreeSet<NodeId> = self.view.holders(kind, revision_id).cloned().collect();
+        holders.insert(self.id.clone());
         let stored = self.read.stored.as_ref();
-        let stored = stored.filter(|(last, _)| *last == stamp);
-        let stored = stored.map(|(_, by)| by.clone()).unwrap_or_default();
-        write::holding(&self.view, &stored, &newest).is_committed
+        let stored = stored.filter(|(last, _)| *last == revision_id);
+        let stored = stored.map(|(_, nodes)| nodes.clone()).unwrap_or_default();
+        write::holding(&self.view, &stored, &holders).is_committed
     }
 
-    /// What became of a write of the overrides.
-    pub(super) fn have_stored(&mut self, written: &Written) {
-        if written.header.kind == DocumentKind::Overrides {
-            let by = written.stored_by.iter().cloned().collect();
-            self.read.stored = Some((written.header.stamp, by));
+    /// Records which nodes have stored a write of the overrides.
+    pub(super) fn have_stored(&mut self, receipt: &Written) {
+        if receipt.header.kind == DocumentKind::Overrides {
+            let nodes = receipt.stored_by.iter().cloned().collect();
+            self.read.stored = Some((receipt.header.stamp, nodes));
         }
     }
 
@@ -214,56 +214,56 @@ impl Run {
             .read
             .next
             .as_ref()
-            .is_some_and(|next| next.needs_commit);
+            .is_some_and(|pending| pending.needs_commit);
         self.write_next(id, is_committed || !needs_commit);
     }
 
-    /// The overrides are written for `id`, or are not.
-    pub(crate) fn write_next(&mut self, id: u64, is_written: bool) {
-        let Some(next) = self.read.next.take_if(|next| next.id == id) else {
+    /// Writes the pending spec of request `id`, or discards it if `may_write` is false.
+    pub(crate) fn write_next(&mut self, id: u64, may_write: bool) {
+        let Some(pending) = self.read.next.take_if(|pending| pending.id == id) else {
             return;
         };
-        if is_written {
-            let over = (DocumentKind::Spec, next.expect);
-            self.begin_write_over(id, over, next.body.to_string(), false);
+        if may_write {
+            let target = (DocumentKind::Spec, pending.expect);
+            self.begin_write_over(id, target, pending.body.to_string(), false);
         }
     }
 
-    /// Gives what goes out in waves to the next one, or to all, once this one was watched for long enough. What nodes show meanwhile is
-    /// left to the tests of `hafleet-rollout`.
+    /// Starts the next wave, or promotes the candidate, once the current wave has been observed for long enough.
+    /// Traffic analysis is not simulated; the tests of `hafleet-rollout` cover it.
     pub(super) fn lead_on(&mut self, now: Millis) {
         let stored = self.overrides();
         let spec = self.documents.newest(DocumentKind::Spec);
-        let beside = spec.as_ref().and_then(|spec| {
+        let active = spec.as_ref().and_then(|spec| {
             let rollout = stored.rollout_beside(spec.stamp().digest)?;
             let change = rollout.change_of(spec.stamp().digest)?;
             Some((rollout, rollout.plan.as_ref()?, change.apply(spec.body())?))
         });
-        let (Some((rollout, plan, candidate)), Some(spec)) = (beside, &spec) else {
+        let (Some((rollout, plan, candidate)), Some(spec)) = (active, &spec) else {
             self.read.watches = None;
             return;
         };
-        let keeping = self.setting.keeping;
+        let injector = self.setting.keeping;
         let wave = (number(rollout), plan.wave);
-        let watched = self.read.watches.filter(|(watched, _)| *watched == wave);
-        if !self.is_leader() || (watched.is_none() && !keeping.takes_up(plan.wave)) {
+        let observed = self.read.watches.filter(|(observed, _)| *observed == wave);
+        if !self.is_leader() || (observed.is_none() && !injector.takes_up(plan.wave)) {
             self.read.watches = None;
             return;
         }
-        let (_, since) = *self.read.watches.insert(watched.unwrap_or((wave, now)));
+        let (_, since) = *self.read.watches.insert(observed.unwrap_or((wave, now)));
         let is_writing = KINDS.into_iter().any(|kind| self.is_writing(kind));
-        if (now < since + SETTLE && keeping.watches_waves()) || is_writing {
+        if (now < since + SETTLE && injector.watches_waves()) || is_writing {
             return;
         }
         let leader = self.view.leadership.leader.clone();
-        let able = self.view.live().map(|member| Eligible {
+        let eligible = self.view.live().map(|member| Eligible {
             node: member.report.id.clone(),
             version: String::new(),
             coverage: 0,
             is_spared: leader.as_ref() == Some(&member.report.id),
         });
-        let able: Vec<_> = able.collect();
-        match next(&plan.rules.waves, plan.wave + 1, &rollout.nodes, &able) {
+        let eligible: Vec<_> = eligible.collect();
+        match next(&plan.rules.waves, plan.wave + 1, &rollout.nodes, &eligible) {
             Following::Wave(wave, nodes) => {
                 let mut rollout = Rollout::clone(rollout);
                 rollout.nodes = nodes;
@@ -276,13 +276,13 @@ impl Run {
                 self.write_overrides(OWN_WRITE, &overrides);
             }
             Following::All => {
-                let over = (DocumentKind::Spec, Expect::Revision(spec.revision()));
-                self.begin_write_over(OWN_WRITE, over, candidate, false);
+                let target = (DocumentKind::Spec, Expect::Revision(spec.revision()));
+                self.begin_write_over(OWN_WRITE, target, candidate, false);
             }
         }
     }
 
-    /// Takes out of the overrides what is over, as the leader's loop does.
+    /// Removes a finished rollout from the overrides, as the leader's loop would.
     pub(super) fn end_trials(&mut self, now: Millis) {
         if !self.is_leader() || !self.setting.keeping.ends_trials() {
             return;
@@ -290,11 +290,11 @@ impl Run {
         let stored = self.overrides();
         let spec = self.documents.newest(DocumentKind::Spec);
         let spec = spec.map(|spec| spec.stamp().digest);
-        let is_over = |rollout: &Arc<Rollout>| {
-            let is_beside = spec.is_some_and(|spec| rollout.change_of(spec).is_some());
-            !is_beside || !rollout.provenance.holds(millis(now))
+        let is_finished = |rollout: &Arc<Rollout>| {
+            let matches_spec = spec.is_some_and(|spec| rollout.change_of(spec).is_some());
+            !matches_spec || !rollout.provenance.holds(millis(now))
         };
-        if !stored.rollout.as_ref().is_some_and(is_over) {
+        if !stored.rollout.as_ref().is_some_and(is_finished) {
             self.read.over_since = None;
             return;
         }
@@ -311,37 +311,37 @@ fn begun(
     id: u64,
     (spec, candidate): (&str, &str),
     nodes: u16,
-    (now, lasts): (Millis, Option<Millis>),
+    (now, ttl): (Millis, Option<Millis>),
 ) -> Rollout {
     let change = Change::between(spec, candidate);
     let mut rollout = Rollout {
         given: change.makes,
         changes: vec![change],
         nodes: named(nodes),
-        plan: lasts.is_none().then(plan),
+        plan: ttl.is_none().then(plan),
         provenance: Provenance {
             author: "a client".to_owned(),
             comment: id.to_string(),
             since_ms: millis(now),
-            until_ms: lasts.map(|lasts| millis(now + lasts)),
+            until_ms: ttl.map(|ttl| millis(now + ttl)),
         },
     };
     rollout.renew(millis(now));
     rollout
 }
 
-/// Some nodes, half of them, and all.
+/// Returns a plan of three waves: the canaries, half of the nodes, and all nodes.
 fn plan() -> Plan {
-    let watched = TimeSpan::from_millis(u32::try_from(SETTLE).unwrap_or(u32::MAX));
+    let period = TimeSpan::from_millis(u32::try_from(SETTLE).unwrap_or(u32::MAX));
     Plan::new(RolloutRules {
         waves: vec![Wave::Count(1), Wave::Share(50), Wave::ALL],
-        settle: watched,
-        patience: watched,
+        settle: period,
+        patience: period,
         ..RolloutRules::default()
     })
 }
 
-/// The nodes of a set of bits.
+/// Converts a bit set into node IDs.
 pub(crate) fn named(nodes: u16) -> BTreeSet<NodeId> {
     let nodes = (0..crate::plan::MAX_NODES).filter(|node| nodes & (1 << node) != 0);
     nodes.filter_map(node_id).collect()

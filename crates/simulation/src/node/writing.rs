@@ -1,4 +1,4 @@
-//! The writes of a run that leads.
+//! Drives the leader's write protocol: collect heads, append locally, and push to peers.
 
 use std::sync::Arc;
 
@@ -12,13 +12,12 @@ use super::{Effect, KINDS, Purpose, Run, nonsense};
 use crate::packet::{Answer, Reply, Request};
 use crate::plan::Millis;
 
-/// How long a push may take.
 const PUSH_DEADLINE: Millis = 3_000;
 
-/// The number of all writes that no client has asked for.
+/// The ID of all writes that the leader starts without a client request.
 pub(super) const OWN_WRITE: u64 = 0;
 
-/// A write under way.
+/// A write's state machine and the replies that it has collected.
 #[derive(Debug)]
 pub(super) struct Writing {
     pub(super) id: u64,
@@ -30,17 +29,18 @@ pub(super) struct Writing {
 }
 
 impl Run {
-    /// A client's write, by way of this node.
+    /// Starts a write without a precondition.
     pub(crate) fn begin_write(&mut self, id: u64, kind: DocumentKind, body: String, force: bool) {
         self.begin_write_over(id, (kind, Expect::Any), body, force);
     }
 
     pub(super) fn is_writing(&self, kind: DocumentKind) -> bool {
-        let index = KINDS.iter().position(|one| *one == kind);
+        let index = KINDS.iter().position(|candidate| *candidate == kind);
         index.is_some_and(|index| self.writes[index].is_some())
     }
 
-    /// The same where something is expected to be there.
+    /// Starts a write with the precondition `expect`. The write is dropped if the document already has a write in
+    /// progress.
     pub(super) fn begin_write_over(
         &mut self,
         id: u64,
@@ -48,7 +48,7 @@ impl Run {
         body: String,
         force: bool,
     ) {
-        let Some(index) = KINDS.iter().position(|one| *one == kind) else {
+        let Some(index) = KINDS.iter().position(|candidate| *candidate == kind) else {
             return;
         };
         if self.writes[index].is_some() {
@@ -66,11 +66,11 @@ impl Run {
             texts: Texts::default(),
         };
         let now_ms = self.setting.clock.now_ms();
-        let (keeping, term) = (self.setting.keeping, self.view.leadership.term);
-        let view = keeping.fleet(&self.view);
-        let ready = keeping.ready(self.ready[index], term);
-        let begun = Write::begin(&self.id, request, &view, ready, now_ms);
-        match begun {
+        let (injector, term) = (self.setting.keeping, self.view.leadership.term);
+        let view = injector.fleet(&self.view);
+        let prepared_term = injector.ready(self.ready[index], term);
+        let started = Write::begin(&self.id, request, &view, prepared_term, now_ms);
+        match started {
             Err(error) => self.effects.push(Effect::Written {
                 id,
                 result: Err(error),
@@ -93,99 +93,99 @@ impl Run {
     pub(super) fn draw_origin(&mut self) {
         let is_due = self.is_leader() && self.writes[0].is_none() && self.view.may_draw_origin();
         let spec = self.documents.newest(DocumentKind::Spec);
-        let unnamed = spec.filter(|spec| is_due && spec.header().origin.is_none());
-        if let Some(spec) = unnamed {
+        let without_origin = spec.filter(|spec| is_due && spec.header().origin.is_none());
+        if let Some(spec) = without_origin {
             self.begin_write(OWN_WRITE, DocumentKind::Spec, spec.body().to_owned(), false);
         }
     }
 
     pub(super) fn go_on(&mut self, index: usize, step: Step) {
-        let Some(mut writing) = self.writes[index].take() else {
+        let Some(mut active) = self.writes[index].take() else {
             return;
         };
-        let kind = writing.write.kind();
+        let kind = active.write.kind();
         match step {
             Step::AskHeads { peers } => {
-                let term = writing.write.term();
-                let ways = peers
+                let term = active.write.term();
+                let targets = peers
                     .into_iter()
                     .filter_map(|id| Some((self.way(&id)?, id)));
-                let ways: Vec<_> = ways.collect();
-                writing.waits_for = ways.len();
-                self.writes[index] = Some(writing);
-                if ways.is_empty() {
+                let targets: Vec<_> = targets.collect();
+                active.waits_for = targets.len();
+                self.writes[index] = Some(active);
+                if targets.is_empty() {
                     self.heads_are_in(index);
                 }
-                for (to, id) in ways {
+                for (to, id) in targets {
                     let request = Request::Heads { term };
                     self.ask(to, request, PUSH_DEADLINE, Purpose::Heads(index, id));
                 }
             }
             Step::Fetch { from } => {
-                let way = self.way(&from);
-                let missed = writing.write.fetched(Err(RepairError::NoHolder));
-                self.writes[index] = Some(writing);
-                match way {
+                let target = self.way(&from);
+                let no_holder_step = active.write.fetched(Err(RepairError::NoHolder));
+                self.writes[index] = Some(active);
+                match target {
                     Some(to) => {
                         let request = Request::Fetch { kind, stamp: None };
-                        let purpose = Purpose::FetchForWrite(index);
-                        self.ask(to, request, PUSH_DEADLINE, purpose);
+                        let pending = Purpose::FetchForWrite(index);
+                        self.ask(to, request, PUSH_DEADLINE, pending);
                     }
-                    None => self.go_on(index, missed),
+                    None => self.go_on(index, no_holder_step),
                 }
             }
-            Step::Refuse { error, learned } => {
-                self.learn(learned);
-                let id = writing.id;
+            Step::Refuse { error, learned: later_term } => {
+                self.learn(later_term);
+                let id = active.id;
                 let result = Err(error);
                 self.effects.push(Effect::Written { id, result });
             }
-            Step::Append => self.append(index, writing),
+            Step::Append => self.append(index, active),
         }
     }
 
     pub(super) fn learn(&mut self, term: Option<Term>) {
         if let Some(term) = term {
-            // A disk that refuses is noticed by whoever needs it.
+            // A disk error is reported by the next operation that needs the disk.
             let _ = self.documents.learn_term(term);
         }
     }
 
     pub(super) fn heads_are_in(&mut self, index: usize) {
-        if let Some(writing) = &self.writes[index] {
-            let step = writing.write.heard(&self.documents, &writing.answers);
+        if let Some(active) = &self.writes[index] {
+            let step = active.write.heard(&self.documents, &active.answers);
             self.go_on(index, step);
         }
     }
 
-    fn append(&mut self, index: usize, mut writing: Writing) {
-        self.ready[index] = Some(writing.write.term());
+    fn append(&mut self, index: usize, mut active: Writing) {
+        self.ready[index] = Some(active.write.term());
         let view = self.setting.keeping.fleet(&self.view);
         let still_leads = |term| view.leadership.role == Role::Leader(term);
-        let lot = u128::from(self.next_call) << 64;
-        let document = match writing.write.append(&self.documents, lot, still_leads) {
+        let entropy = u128::from(self.next_call) << 64;
+        let document = match active.write.append(&self.documents, entropy, still_leads) {
             Ok(document) => document,
             Err(error) => {
-                let (id, result) = (writing.id, Err(error));
+                let (id, result) = (active.id, Err(error));
                 self.effects.push(Effect::Written { id, result });
                 return;
             }
         };
-        let stamp = document.stamp();
-        self.note(|| format!("stores {} {stamp}", document.kind()));
+        let revision_id = document.stamp();
+        self.note(|| format!("stores {} {revision_id}", document.kind()));
         self.effects.push(Effect::Changed);
         self.effects.push(Effect::Look);
-        let ancestry: Arc<[Stamp]> = self.documents.ancestry(document.kind(), stamp).into();
-        let term = writing.write.term();
+        let ancestry: Arc<[Stamp]> = self.documents.ancestry(document.kind(), revision_id).into();
+        let term = active.write.term();
         let peers = write::live_peers(&view);
-        let ways = peers
+        let targets = peers
             .into_iter()
             .filter_map(|id| Some((self.way(&id)?, id)));
-        let ways: Vec<_> = ways.collect();
-        writing.waits_for = ways.len();
-        writing.pushed = Some((Arc::clone(&document), view));
-        self.writes[index] = Some(writing);
-        for (to, id) in ways {
+        let targets: Vec<_> = targets.collect();
+        active.waits_for = targets.len();
+        active.pushed = Some((Arc::clone(&document), view));
+        self.writes[index] = Some(active);
+        for (to, id) in targets {
             let push = Push::new(Arc::clone(&ancestry));
             self.push(index, to, id, term, &document, push);
         }
@@ -210,53 +210,53 @@ impl Run {
             document: Arc::clone(document),
             ancestry: push.ancestry().to_vec(),
         };
-        let purpose = Purpose::Push(index, id, push);
-        self.ask(to, request, PUSH_DEADLINE, purpose);
+        let pending = Purpose::Push(index, id, push);
+        self.ask(to, request, PUSH_DEADLINE, pending);
     }
 
     pub(super) fn push_answered(&mut self, index: usize, id: NodeId, mut push: Push, reply: Reply) {
-        let answer = reply.and_then(|answer| match answer {
+        let result = reply.and_then(|result| match result {
             Answer::Pushed(outcome) => Ok(outcome),
             _ => Err(nonsense()),
         });
-        let pushed = push.answered(&answer);
-        let way = self.way(&id);
-        let Some(writing) = &mut self.writes[index] else {
+        let status = push.answered(&result);
+        let target = self.way(&id);
+        let Some(active) = &mut self.writes[index] else {
             return;
         };
-        let mut learned = None;
-        match (pushed, way, &writing.pushed) {
-            (Pushed::Stored, _, _) => writing.stored.push(id),
+        let mut later_term = None;
+        match (status, target, &active.pushed) {
+            (Pushed::Stored, _, _) => active.stored.push(id),
             (Pushed::Again, Some(to), Some((document, _))) => {
-                let (term, document) = (writing.write.term(), Arc::clone(document));
+                let (term, document) = (active.write.term(), Arc::clone(document));
                 self.push(index, to, id, term, &document, push);
                 return;
             }
-            (Pushed::NotStored { learned: later }, _, _) => learned = later,
+            (Pushed::NotStored { learned: later }, _, _) => later_term = later,
             (Pushed::Again, _, _) => {}
         }
-        writing.waits_for -= 1;
-        self.learn(learned);
+        active.waits_for -= 1;
+        self.learn(later_term);
         self.finish_if_done(index);
     }
 
     fn finish_if_done(&mut self, index: usize) {
-        let is_done = |writing: &Writing| writing.waits_for == 0 && writing.pushed.is_some();
+        let is_done = |active: &Writing| active.waits_for == 0 && active.pushed.is_some();
         if !self.writes[index].as_ref().is_some_and(is_done) {
             return;
         }
-        if let Some(writing) = self.writes[index].take()
-            && let Some((document, view)) = writing.pushed
+        if let Some(active) = self.writes[index].take()
+            && let Some((document, view)) = active.pushed
         {
-            let written = writing.write.pushed(&document, &view, writing.stored);
+            let receipt = active.write.pushed(&document, &view, active.stored);
             if self.setting.keeping.settles_origin() {
-                // A disk that refuses is asked again by the next write.
-                let _ = writing.write.settle_origin(&self.documents, &written);
+                // After a disk error, the next write retries.
+                let _ = active.write.settle_origin(&self.documents, &receipt);
             }
-            self.have_stored(&written);
+            self.have_stored(&receipt);
             self.effects.push(Effect::Written {
-                id: writing.id,
-                result: Ok(written),
+                id: active.id,
+                result: Ok(receipt),
             });
         }
     }

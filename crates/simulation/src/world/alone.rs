@@ -1,4 +1,4 @@
-//! A node that was tried alone before it joins: it has the documents of a fleet of its own.
+//! A node that ran as a single-node fleet before joining, and still has that fleet's documents.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,23 +9,24 @@ use hafleet_model::{Digest, Document, DocumentKind, Header, Origin, Revision, St
 
 use super::{Step, World};
 
-/// The term in which it led itself last: above those to which the fleet has come by then.
+/// The last term of the single-node fleet. It is higher than any term that the main fleet reaches before the node
+/// joins.
 const TERM: Term = Term(20);
 const REVISIONS: u64 = 3;
 
 impl World<'_> {
-    /// What is on the disk of the last node when it joins.
+    /// Writes the other fleet's documents to the disk of the last node.
     pub(super) fn try_last_alone(&mut self) -> Step {
         let last = self.plan.nodes - 1;
         let machine = &self.machines[last];
         let clock = machine.clock(self.begun, &self.now);
-        let lot = u128::from(self.rng.draw()) << 64;
-        let written = machine
+        let entropy = u128::from(self.rng.draw()) << 64;
+        let revisions = machine
             .open()
-            .and_then(|storage| write_alone(storage, clock, Origin::drawn(1, lot)));
-        let written = written
+            .and_then(|storage| write_alone(storage, clock, Origin::drawn(1, entropy)));
+        let revisions = revisions
             .map_err(|error| self.broken(("store", format!("cannot prepare the foreign documents of n{last}: {error}"))))?;
-        self.witness.has_strangers(last, written);
+        self.witness.has_strangers(last, revisions);
         Ok(())
     }
 }
@@ -38,7 +39,7 @@ fn write_alone(
     storage.raise_term(TERM)?;
     storage.establish()?;
     let documents = Documents::load(storage, clock, HISTORY_LIMIT, Arc::default())?;
-    let mut written = BTreeSet::new();
+    let mut revisions = BTreeSet::new();
     for kind in [DocumentKind::Spec, DocumentKind::Endpoints] {
         for sequence in 1..=REVISIONS {
             let appended = documents.append(kind, |parent| {
@@ -48,11 +49,11 @@ fn write_alone(
                     reason: "digest mismatch".to_owned(),
                 })
             });
-            written.insert(appended?.stamp());
+            revisions.insert(appended?.stamp());
         }
     }
     documents.set_origin(Some(origin))?;
-    Ok(written)
+    Ok(revisions)
 }
 
 fn document(

@@ -7,7 +7,6 @@ use crate::node::index_of;
 use crate::packet::{Basis, CloudReply, CloudRequest};
 use crate::witness::Seen;
 
-/// The percentage of responses that are lost.
 const LOST_RESPONSES: u64 = 10;
 
 impl World<'_> {
@@ -23,22 +22,22 @@ impl World<'_> {
                 records: self.zone.records(),
                 association: self.elastic_ip.association(),
             },
-            CloudRequest::Change { changes, basis } => {
+            CloudRequest::Change { changes, basis: quorum_context } => {
                 let is_applied = self.zone.apply(&changes);
                 let verb = if is_applied { "applies" } else { "rejects" };
                 self.tell(|| format!("Route 53 {verb} the batch of n{node}"));
                 if is_applied {
-                    let (has_quorum, now) = (self.has_reached_quorum(node, basis), self.now());
+                    let (has_quorum, now) = (self.has_reached_quorum(node, quorum_context), self.now());
                     let checked = self.zone.check(&changes, has_quorum, now);
-                    checked.map_err(|seen| self.broken(seen))?;
+                    checked.map_err(|failure| self.broken(failure))?;
                 }
                 CloudReply::Done
             }
-            CloudRequest::Move { from, to, basis } => match self.elastic_ip.move_to(from, to) {
+            CloudRequest::Move { from, to, basis: quorum_context } => match self.elastic_ip.move_to(from, to) {
                 Some(association) => {
                     self.tell(|| format!("n{node} moves the Elastic IP to n{to}"));
-                    self.check_move(node, basis)
-                        .map_err(|seen| self.broken(seen))?;
+                    self.check_move(node, quorum_context)
+                        .map_err(|failure| self.broken(failure))?;
                     CloudReply::Moved {
                         from,
                         to: association,
@@ -60,10 +59,10 @@ impl World<'_> {
         Ok(())
     }
 
-    fn check_move(&self, node: usize, basis: Basis) -> Seen {
-        let holder = self.zone.lease_holder(basis.since, self.now());
+    fn check_move(&self, node: usize, quorum_context: Basis) -> Seen {
+        let holder = self.zone.lease_holder(quorum_context.since, self.now());
         match holder.filter(|holder| index_of(holder) != Some(node)) {
-            Some(holder) if !self.has_reached_quorum(node, basis) => Err((
+            Some(holder) if !self.has_reached_quorum(node, quorum_context) => Err((
                 "I21",
                 format!("n{node} moves the Elastic IP without a quorum while {holder} renews DNS"),
             )),
@@ -71,15 +70,16 @@ impl World<'_> {
         }
     }
 
-    /// Returns whether the network has connected `node` to a majority of the members at some time since `basis.since`.
-    fn has_reached_quorum(&self, node: usize, basis: Basis) -> bool {
+    /// Returns whether the network has connected `node` to a majority of the members at some time since
+    /// `quorum_context.since`.
+    fn has_reached_quorum(&self, node: usize, quorum_context: Basis) -> bool {
         let unreachable = self.unreachable_from(node);
         let reached = (0..self.plan.nodes).filter(|peer| {
             *peer == node
                 || !unreachable.contains(peer)
-                || self.last_contact[node][*peer] >= basis.since
+                || self.last_contact[node][*peer] >= quorum_context.since
         });
-        reached.count() * 2 > basis.members
+        reached.count() * 2 > quorum_context.members
     }
 
     /// Returns the nodes that are down, or partitioned from `node`.

@@ -1,4 +1,4 @@
-//! What befalls machines: starts, losses of power, and all that a plan has for them.
+//! Starts nodes and applies the plan's faults and client requests.
 
 use super::{Event, HANDOVER, RESTART, Step, TICK, World};
 use crate::disk::Trouble;
@@ -15,8 +15,8 @@ impl World<'_> {
         let Some(fleet) = self.fleet.clone() else {
             return Ok(());
         };
-        let is_newcomer = node + 1 == self.plan.nodes;
-        if is_newcomer && self.plan.newcomer.is_some_and(|at| self.now() < at) {
+        let is_last = node + 1 == self.plan.nodes;
+        if is_last && self.plan.newcomer.is_some_and(|at| self.now() < at) {
             return Ok(());
         }
         let hangs_until = self.machines[node].hangs_until();
@@ -29,7 +29,7 @@ impl World<'_> {
             self.machines[node].revive(&mut rng);
         }
         self.epochs += 1;
-        let setting = Setting {
+        let config = Setting {
             index: node,
             nodes: self.plan.nodes,
             is_new: self.plan.last == Last::New && node + 1 == self.plan.nodes,
@@ -41,24 +41,24 @@ impl World<'_> {
             knows_outcast: self.machines[node].knows_outcast,
             is_traced: self.is_traced,
         };
-        let opened = self.machines[node].open();
-        let started = opened.and_then(|storage| Run::start(setting, &storage));
+        let storage_result = self.machines[node].open();
+        let started = storage_result.and_then(|storage| Run::start(config, &storage));
         match started {
-            Ok(Some(run)) => {
-                let generation = run.generation;
+            Ok(Some(process)) => {
+                let generation = process.generation;
                 self.tell(|| format!("n{node} is up, generation {generation}"));
                 self.witness
-                    .started(node, &run)
-                    .map_err(|seen| self.broken(seen))?;
-                let epoch = run.epoch();
-                self.machines[node].run = Some(run);
+                    .started(node, &process)
+                    .map_err(|failure| self.broken(failure))?;
+                let epoch = process.epoch();
+                self.machines[node].run = Some(process);
                 for event in [
                     Event::Tick(node, epoch),
                     Event::Gossip(node, epoch),
                     Event::Publish(node, epoch),
                 ] {
-                    let after = rng.between(1, TICK);
-                    self.after(after, event);
+                    let delay = rng.between(1, TICK);
+                    self.after(delay, event);
                 }
                 Ok(())
             }
@@ -69,8 +69,8 @@ impl World<'_> {
                 Ok(())
             }
             Err(error) => {
-                let what = format!("n{node} cannot start after a power failure: {error}");
-                Err(self.broken(("store", what)))
+                let message = format!("n{node} cannot start after a power failure: {error}");
+                Err(self.broken(("store", message)))
             }
         }
     }
@@ -79,7 +79,7 @@ impl World<'_> {
         self.machines[node].lose_power();
     }
 
-    /// Whether a node can do something now.
+    /// Returns whether `node` is neither stalled nor blocked on its disk.
     fn is_awake(&self, node: usize) -> bool {
         let machine = &self.machines[node];
         machine.stalled_until.max(machine.hangs_until()) <= self.now()
@@ -106,8 +106,8 @@ impl World<'_> {
                 kind,
                 is_forced,
             } => {
-                let taken = self.machines[*node].run.as_ref().and_then(Run::leader);
-                let to = taken.unwrap_or(*node);
+                let known_leader = self.machines[*node].run.as_ref().and_then(Run::leader);
+                let to = known_leader.unwrap_or(*node);
                 if to != *node && !self.network.carries(*node, to) {
                     return Ok(());
                 }
@@ -119,22 +119,22 @@ impl World<'_> {
                     return Ok(());
                 }
                 let body = format!("body {id}");
-                return self.step(to, |run| run.begin_write(id, *kind, body, *is_forced));
+                return self.step(to, |process| process.begin_write(id, *kind, body, *is_forced));
             }
-            Action::Ask { node, wish } => {
-                let taken = self.machines[*node].run.as_ref().and_then(Run::leader);
-                let to = taken.unwrap_or(*node);
-                let is_reached = to == *node || self.network.carries(*node, to);
-                if !is_reached || !self.is_awake(to) {
+            Action::Ask { node, wish: command } => {
+                let known_leader = self.machines[*node].run.as_ref().and_then(Run::leader);
+                let to = known_leader.unwrap_or(*node);
+                let is_reachable = to == *node || self.network.carries(*node, to);
+                if !is_reachable || !self.is_awake(to) {
                     return Ok(());
                 }
                 self.writes += 1;
                 let (id, now) = (self.writes, self.now());
                 self.witness.begin(id);
-                if let Some(run) = self.machines[to].run.as_mut() {
-                    self.witness.trials.asked(id, wish, run);
+                if let Some(process) = self.machines[to].run.as_mut() {
+                    self.witness.trials.asked(id, command, process);
                 }
-                return self.step(to, |run| run.ask_for(id, wish, now));
+                return self.step(to, |process| process.ask_for(id, command, now));
             }
             Action::PowerLoss { node, write: 0, .. } => self.lose_power(*node),
             Action::PowerLoss {
@@ -149,14 +149,14 @@ impl World<'_> {
             Action::Start { node } => return self.start(*node),
             Action::Leave { node } => {
                 let now = self.now();
-                let leading = self.machines[*node]
+                let leader = self.machines[*node]
                     .run
                     .as_ref()
-                    .filter(|run| run.is_leader());
-                let epoch = leading.map(Run::epoch);
+                    .filter(|process| process.is_leader());
+                let epoch = leader.map(Run::epoch);
                 if let Some(epoch) = epoch {
                     self.after(HANDOVER, Event::Leave(*node, epoch));
-                    return self.step(*node, |run| run.hand_over(now));
+                    return self.step(*node, |process| process.hand_over(now));
                 }
                 self.step(*node, Run::leave)?;
                 self.machines[*node].run = None;
@@ -172,7 +172,7 @@ impl World<'_> {
             }
             Action::FarCall { node } => {
                 let caller = (node + 1) % self.plan.nodes;
-                return self.step(*node, |run| run.hear_far_term(caller));
+                return self.step(*node, |process| process.hear_far_term(caller));
             }
             Action::FarTerm { node } => {
                 self.witness.has_far_term(*node);
@@ -191,8 +191,8 @@ impl World<'_> {
     }
 
     fn isolate_leader(&mut self, drops_outgoing: bool, drops_incoming: bool) {
-        let leads = |machine: &Machine| machine.run.as_ref().is_some_and(Run::is_leader);
-        let Some(leader) = self.machines.iter().position(leads) else {
+        let is_leader = |machine: &Machine| machine.run.as_ref().is_some_and(Run::is_leader);
+        let Some(leader) = self.machines.iter().position(is_leader) else {
             return;
         };
         let leader = 1 << leader;
@@ -204,7 +204,7 @@ impl World<'_> {
         }
     }
 
-    /// Nothing goes wrong from now on.
+    /// Ends all faults and starts every node that is down.
     pub(super) fn calm(&mut self) {
         self.tell(|| "-- all faults end".to_owned());
         self.network.act(&Action::Mend);

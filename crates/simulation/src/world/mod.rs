@@ -1,4 +1,4 @@
-//! The world in which a plan takes place: time, machines, network and Route53, one event after the other.
+//! The event loop that executes a plan. It owns the simulated time, the machines, the network and the AWS resources.
 
 mod alone;
 mod cloud;
@@ -29,21 +29,24 @@ use crate::witness::{Violation, Witness};
 use crate::zone::Zone;
 use hard_days::Twin;
 
-/// How often a node looks without being woken. The agent does so four times in an interval of gossip; twice is enough
-/// for the rules, and faster to simulate.
+/// The interval of a node's periodic refresh. A real agent refreshes four times per gossip interval; twice is enough
+/// for the state machines and faster to simulate.
 const TICK: Millis = 500;
 const GOSSIP_INTERVAL: Millis = 1_000;
-/// How long a node that is to start waits, at most, after something ended it.
+/// The delay before a node restarts after it has exited or failed to start.
 const RESTART: Millis = 1_000;
-/// How long a leader that is told to stop waits for another.
+/// How long a stopping leader waits for a successor.
 const HANDOVER: Millis = 500;
-/// When a node comes that is new to a fleet.
+/// The start delay of a last node that is not a founder.
 const LATE: Millis = 6_000;
-/// How long a publisher rests between rounds.
+/// The maximum interval between publisher rounds.
 const PUBLISH: Millis = 3_000;
 
+/// A scheduled event. Unless noted, tuple fields are the node index and the epoch of the process, so that the timers of
+/// an earlier process are ignored.
 #[derive(Debug)]
 enum Event {
+    /// Executes the plan's action with this index.
     Act(usize),
     Tick(usize, u64),
     Gossip(usize, u64),
@@ -54,8 +57,9 @@ enum Event {
         to: usize,
         packet: Packet,
     },
-    /// The peer's machine says that nothing listens there.
+    /// A call fails because the peer's process is down. The fields are the calling node and the call ID.
     Reset(usize, u64),
+    /// A call times out. The last field is the call ID.
     Expire(usize, u64, u64),
     CloudCall {
         node: usize,
@@ -71,30 +75,28 @@ enum Event {
     },
     Calm,
     Start(usize),
-    /// A node that was told to stop says goodbye.
+    /// A stopping leader announces its departure and exits.
     Leave(usize, u64),
-    /// Somebody who was thrown out calls on the newcomer.
+    /// A revoked node pushes a revision to the joining node.
     Intrude,
-    /// The clone of a machine gossips.
     Twin(Box<Twin>),
 }
 
-/// What a simulation came to.
+/// The result of one simulation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Report {
-    /// The first broken invariant.
+    /// The first invariant violation.
     pub violation: Option<Violation>,
-    /// How many events there were.
     pub events: u64,
-    /// How many writes clients were told of, and how many of them as committed.
+    /// The numbers of acknowledged and of committed writes.
     pub acknowledged: (usize, usize),
-    /// Of everything that happened, in order: two simulations with the same one were the same.
+    /// A hash of the event sequence, for verifying determinism.
     pub digest: u64,
-    /// What happened, in words, if that was asked for.
+    /// The event log, which is empty unless tracing was enabled.
     pub trace: Vec<String>,
 }
 
-/// Lets `plan` take place. With `is_traced` the report tells what happened.
+/// Executes `plan` until it ends or violates an invariant. If `is_traced` is set, the report includes a trace.
 pub fn run(plan: &Plan, is_traced: bool) -> Report {
     let mut world = World::new(plan, is_traced);
     let violation = world.run().err();
@@ -119,7 +121,7 @@ struct World<'p> {
     elastic_ip: ElasticIp,
     /// When each node last had a working round trip with each peer.
     last_contact: [[Millis; MAX_NODES]; MAX_NODES],
-    /// The clones of nodes, by the generation of their run.
+    /// The node index and generation of each clone.
     clones: BTreeSet<(usize, u64)>,
     witness: Witness,
     rng: Rng,
@@ -171,30 +173,30 @@ impl<'p> World<'p> {
         self.queue.insert((at, self.sequence), event);
     }
 
-    fn after(&mut self, millis: Millis, event: Event) {
-        self.at(self.now() + millis, event);
+    fn after(&mut self, delay: Millis, event: Event) {
+        self.at(self.now() + delay, event);
     }
 
-    fn tell(&mut self, words: impl FnOnce() -> String) {
+    fn tell(&mut self, message: impl FnOnce() -> String) {
         if self.is_traced {
-            let (now, words) = (self.now(), words());
+            let (now, message) = (self.now(), message());
             self.trace
-                .push(format!("{:>3}.{:03} {words}", now / 1000, now % 1000));
+                .push(format!("{:>3}.{:03} {message}", now / 1000, now % 1000));
         }
     }
 
-    /// Takes something into the digest (FNV-1a).
+    /// Adds `number` to the digest (FNV-1a).
     fn mix(&mut self, number: u64) {
         for byte in number.to_le_bytes() {
             self.digest = (self.digest ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
         }
     }
 
-    fn broken(&self, (invariant, what): (&'static str, String)) -> Violation {
+    fn broken(&self, (invariant, message): (&'static str, String)) -> Violation {
         Violation {
             invariant,
             at: self.now(),
-            what,
+            what: message,
         }
     }
 
@@ -207,8 +209,8 @@ impl<'p> World<'p> {
             let at = self.rng.between(0, 300) + if is_late { LATE } else { 0 };
             self.at(at, Event::Start(node));
         }
-        if let (Some(at), Some(newcomer)) = (self.plan.newcomer, self.machines.last_mut()) {
-            newcomer.knows_outcast = false;
+        if let (Some(at), Some(joining)) = (self.plan.newcomer, self.machines.last_mut()) {
+            joining.knows_outcast = false;
             self.at(at, Event::Start(self.plan.nodes - 1));
             self.at(at, Event::Intrude);
         }
@@ -226,25 +228,26 @@ impl<'p> World<'p> {
             self.mix(sequence);
             self.take(event)?;
         }
-        let runs: Vec<_> = self
+        let processes: Vec<_> = self
             .machines
             .iter()
             .filter_map(|machine| machine.run.as_ref())
             .collect();
-        if runs.len() != self.plan.nodes {
-            let up = runs.len();
-            return Err(self.broken(("I2", format!("only {up} nodes are running at the end"))));
+        if processes.len() != self.plan.nodes {
+            let running = processes.len();
+            return Err(self.broken(("I2", format!("only {running} nodes are running at the end"))));
         }
         self.witness
-            .ended(&runs)
-            .map_err(|seen| self.broken(seen))?;
+            .ended(&processes)
+            .map_err(|failure| self.broken(failure))?;
         let now = self.now();
-        let runs = self.machines.iter_mut();
-        let runs = runs.filter_map(|machine| machine.run.as_mut());
-        let ended = Trials::ended(runs, now);
-        ended.map_err(|seen| self.broken(seen))
+        let processes = self.machines.iter_mut();
+        let processes = processes.filter_map(|machine| machine.run.as_mut());
+        let result = Trials::ended(processes, now);
+        result.map_err(|failure| self.broken(failure))
     }
 
+    /// Handles `event`, or postpones it while its node is stalled or blocked on its disk.
     fn take(&mut self, event: Event) -> Step {
         if let Some(node) = on_node(&event) {
             let until = self.machines[node].stalled_until;
@@ -269,26 +272,26 @@ impl<'p> World<'p> {
                 if self.is_run(node, epoch) {
                     self.step(node, Run::leave)?;
                     self.machines[node].run = None;
-                    // Who was to be up by now starts again.
+                    // After the faults have ended, every node must be running, so restart this one.
                     if self.now() >= self.plan.calm_from {
                         self.after(RESTART, Event::Start(node));
                     }
                 }
             }
             Event::Intrude => return self.intrude(),
-            Event::Twin(twin) => return self.gossip_as_twin(*twin),
+            Event::Twin(clone) => return self.gossip_as_twin(*clone),
             Event::Tick(node, epoch) => {
                 if self.is_run(node, epoch) {
                     self.keep_links(node);
                     self.after(TICK, Event::Tick(node, epoch));
-                    return self.step(node, |run| run.look(now));
+                    return self.step(node, |process| process.look(now));
                 }
             }
             Event::Look(node, epoch) => {
                 if self.is_run(node, epoch) {
-                    return self.step(node, |run| {
-                        run.is_look_due = false;
-                        run.look(now);
+                    return self.step(node, |process| {
+                        process.is_look_due = false;
+                        process.look(now);
                     });
                 }
             }
@@ -300,19 +303,19 @@ impl<'p> World<'p> {
             }
             Event::Publish(node, epoch) => {
                 if self.is_run(node, epoch) {
-                    let rest = self.rng.between(PUBLISH / 2, PUBLISH);
-                    self.after(rest, Event::Publish(node, epoch));
-                    return self.step(node, |run| run.publish(now));
+                    let delay = self.rng.between(PUBLISH / 2, PUBLISH);
+                    self.after(delay, Event::Publish(node, epoch));
+                    return self.step(node, |process| process.publish(now));
                 }
             }
             Event::Expire(node, epoch, call) => {
                 if self.is_run(node, epoch) {
-                    return self.step(node, |run| run.expire(call));
+                    return self.step(node, |process| process.expire(call));
                 }
             }
             Event::Reset(node, call) => {
-                let reset = || Err(AskError::Failed("connection refused".to_owned()));
-                return self.step(node, |run| run.reply(call, reset()));
+                let refused = || Err(AskError::Failed("connection refused".to_owned()));
+                return self.step(node, |process| process.reply(call, refused()));
             }
             Event::Arrive { from, to, packet } => return self.arrive(from, to, packet),
             Event::CloudCall {
@@ -330,8 +333,8 @@ impl<'p> World<'p> {
                 if self.is_run(node, epoch) {
                     let unreachable = self.unreachable_from(node);
                     let nonce = self.rng.draw();
-                    return self.step(node, |run| {
-                        run.on_cloud_reply(call, reply, &unreachable, now, nonce);
+                    return self.step(node, |process| {
+                        process.on_cloud_reply(call, reply, &unreachable, now, nonce);
                     });
                 }
             }
@@ -339,20 +342,21 @@ impl<'p> World<'p> {
         Ok(())
     }
 
+    /// Returns whether the process with `epoch` is still running on `node`.
     fn is_run(&self, node: usize, epoch: u64) -> bool {
-        let run = self.machines[node].run.as_ref();
-        run.is_some_and(|run| run.epoch() == epoch)
+        let process = self.machines[node].run.as_ref();
+        process.is_some_and(|process| process.epoch() == epoch)
     }
 
-    /// Lets a node do something, and carries out what it wants. What it did in the moment in which its power failed is
-    /// not heard of by anybody.
+    /// Runs `action` on a node's process, checks the invariants and executes the resulting effects. If the power failed
+    /// during `action`, the effects are discarded.
     fn step(&mut self, node: usize, action: impl FnOnce(&mut Run)) -> Step {
-        let Some(mut run) = self.machines[node].run.take() else {
+        let Some(mut process) = self.machines[node].run.take() else {
             return Ok(());
         };
-        action(&mut run);
-        let effects = std::mem::take(&mut run.effects);
-        self.machines[node].knows_outcast |= run.knows_outcast;
+        action(&mut process);
+        let effects = std::mem::take(&mut process.effects);
+        self.machines[node].knows_outcast |= process.knows_outcast;
         if self.machines[node].is_dead() {
             self.tell(|| format!("n{node} loses power during a write"));
             self.lose_power(node);
@@ -360,89 +364,89 @@ impl<'p> World<'p> {
         }
         let now = self.now();
         self.witness
-            .stepped(node, &mut run, now)
-            .map_err(|seen| self.broken(seen))?;
-        let result = self.carry_out(node, &mut run, effects);
-        self.machines[node].run = Some(run);
+            .stepped(node, &mut process, now)
+            .map_err(|failure| self.broken(failure))?;
+        let result = self.carry_out(node, &mut process, effects);
+        self.machines[node].run = Some(process);
         result
     }
 
-    fn carry_out(&mut self, node: usize, run: &mut Run, effects: Vec<Effect>) -> Step {
-        let epoch = run.epoch();
+    fn carry_out(&mut self, node: usize, process: &mut Run, effects: Vec<Effect>) -> Step {
+        let epoch = process.epoch();
         for effect in effects {
             match effect {
                 Effect::Send { to, packet } => self.send(node, to, &packet),
-                Effect::Expire { call, after } => {
-                    self.after(after, Event::Expire(node, epoch, call));
+                Effect::Expire { call, after: delay } => {
+                    self.after(delay, Event::Expire(node, epoch, call));
                 }
                 Effect::Cloud { call, request } => {
                     if self.machines[node].reaches_route53 {
-                        let after = self.rng.between(20, 400);
-                        let asked = Event::CloudCall {
+                        let delay = self.rng.between(20, 400);
+                        let event = Event::CloudCall {
                             node,
                             epoch,
                             call,
                             request,
                         };
-                        self.after(after, asked);
+                        self.after(delay, event);
                     }
                 }
                 Effect::Look => {
-                    if !run.is_look_due {
-                        run.is_look_due = true;
+                    if !process.is_look_due {
+                        process.is_look_due = true;
                         self.after(2, Event::Look(node, epoch));
                     }
                 }
                 Effect::Changed => {
                     self.witness
-                        .documents(node, run)
-                        .map_err(|seen| self.broken(seen))?;
+                        .documents(node, process)
+                        .map_err(|failure| self.broken(failure))?;
                 }
                 Effect::Elected => {
-                    let (nodes, now) = (run.view.known_count(), self.now());
+                    let (fleet_size, now) = (process.view.known_count(), self.now());
                     self.witness
-                        .elected(node, nodes, now)
-                        .map_err(|seen| self.broken(seen))?;
+                        .elected(node, fleet_size, now)
+                        .map_err(|failure| self.broken(failure))?;
                 }
                 Effect::Written { id, result } => match result {
-                    Ok(written) => {
+                    Ok(receipt) => {
                         let now = self.now();
                         self.tell(|| {
-                            let stamp = written.header.stamp;
-                            let committed = if written.committed {
+                            let stamp = receipt.header.stamp;
+                            let status = if receipt.committed {
                                 "committed"
                             } else {
                                 "stored"
                             };
-                            let mut by = String::new();
-                            for id in &written.stored_by {
-                                let _ = write!(by, " {id}");
+                            let mut holders = String::new();
+                            for id in &receipt.stored_by {
+                                let _ = write!(holders, " {id}");
                             }
-                            format!("write {id} is {committed} as {stamp} by{by}")
+                            format!("write {id} is {status} as {stamp} by{holders}")
                         });
-                        self.mix(written.header.stamp.revision.sequence);
+                        self.mix(receipt.header.stamp.revision.sequence);
                         self.witness
-                            .written((id, now), node, run, &written)
-                            .map_err(|seen| self.broken(seen))?;
-                        run.on_written(id, written.committed);
+                            .written((id, now), node, process, &receipt)
+                            .map_err(|failure| self.broken(failure))?;
+                        process.on_written(id, receipt.committed);
                     }
                     Err(error) => {
                         self.tell(|| format!("write {id} is rejected: {error}"));
-                        run.write_next(id, false);
+                        process.write_next(id, false);
                     }
                 },
-                Effect::Note(words) => self.tell(|| format!("n{node} {words}")),
+                Effect::Note(message) => self.tell(|| format!("n{node} {message}")),
             }
         }
-        // A write may be followed by another.
-        match std::mem::take(&mut run.effects) {
+        // Completing a write can start another one.
+        match std::mem::take(&mut process.effects) {
             none if none.is_empty() => Ok(()),
-            more => self.carry_out(node, run, more),
+            more => self.carry_out(node, process, more),
         }
     }
 }
 
-/// The node that has to be awake for an event.
+/// Returns the node that handles `event`, if the event has to wait while that node is stalled.
 fn on_node(event: &Event) -> Option<usize> {
     match event {
         Event::Tick(node, _)

@@ -1,4 +1,4 @@
-//! A node that the fleet has thrown out, and that hands a new one a revision above all others.
+//! A revoked node that repeatedly pushes a very high revision to a joining node (I11).
 
 use std::sync::Arc;
 
@@ -8,15 +8,13 @@ use super::{Event, Step, World};
 use crate::packet::Request;
 use crate::plan::{MAX_NODES, Millis};
 
-/// Who it is: no node of the fleet.
+/// The revoked node's index, which is outside every fleet.
 const OUTCAST: usize = MAX_NODES;
-/// Between two attempts.
 const PAUSE: Millis = 70;
-/// For how long it tries.
 const ENDURANCE: Millis = 20_000;
 const BODY: &str = "what somebody wants whom the fleet has thrown out";
 
-/// By what its revision is known.
+/// Returns the ID of the revision that the revoked node pushes.
 pub(crate) fn stamp() -> Stamp {
     Stamp {
         revision: Revision::new(Term(40), 1),
@@ -25,19 +23,19 @@ pub(crate) fn stamp() -> Stamp {
 }
 
 impl World<'_> {
-    /// It calls on the newcomer. Who knows it refuses it in the handshake.
+    /// Pushes the revision to the joining node. A node that has the revocation list rejects the TLS handshake instead.
     pub(super) fn intrude(&mut self) -> Step {
-        let Some(starts) = self.plan.newcomer else {
+        let Some(joins_at) = self.plan.newcomer else {
             return Ok(());
         };
         let node = self.plan.nodes - 1;
-        if self.now() < starts + ENDURANCE {
+        if self.now() < joins_at + ENDURANCE {
             self.after(PAUSE, Event::Intrude);
         }
         let machine = &self.machines[node];
-        let run = machine.run.as_ref();
-        let is_let_in = run.is_some_and(|run| !run.knows_outcast);
-        if !is_let_in || machine.stalled_until > self.now() {
+        let process = machine.run.as_ref();
+        let accepts_connection = process.is_some_and(|process| !process.knows_outcast);
+        if !accepts_connection || machine.stalled_until > self.now() {
             return Ok(());
         }
         let header = Header {
@@ -59,6 +57,6 @@ impl World<'_> {
             document: Arc::new(document),
             ancestry: Vec::new(),
         };
-        self.step(node, |run| run.answer(OUTCAST, 0, request))
+        self.step(node, |process| process.answer(OUTCAST, 0, request))
     }
 }

@@ -1,4 +1,4 @@
-//! What nodes send each other, and who is connected to whom.
+//! Delivers packets between nodes and tracks the state of their connections.
 
 use std::time::Duration;
 
@@ -10,9 +10,9 @@ use crate::node::{Effect, address, node_id};
 use crate::packet::Packet;
 use crate::plan::Millis;
 
-/// How many peers a node gossips with at a time.
+/// The number of peers per gossip round.
 const FAN_OUT: usize = 3;
-/// How long a connection may carry nothing before it counts as broken.
+/// The mean time until the keep-alive detects a dead connection.
 const KEEP_ALIVE: Millis = 3_000;
 
 impl World<'_> {
@@ -21,7 +21,7 @@ impl World<'_> {
             return;
         }
         let is_up = self.machines[to].run.is_some();
-        // Gossip and answers go on whichever connection there is; a request needs one of our own.
+        // Gossip and replies use a connection opened by either side, but a request needs an outbound connection.
         let is_open = match packet {
             Packet::Gossip { .. } => self.network.opens(from, to) || self.network.opens(to, from),
             Packet::Request { .. } => self.network.opens(from, to),
@@ -32,7 +32,7 @@ impl World<'_> {
         }
         for delay in self.network.deliveries(from, to) {
             match packet {
-                // A machine that is up answers for a port on which nothing listens.
+                // The host of a stopped process refuses the connection.
                 Packet::Request { call, .. } if !is_up && self.network.reaches(to, from) => {
                     self.after(delay * 2, Event::Reset(from, *call));
                 }
@@ -50,43 +50,44 @@ impl World<'_> {
             self.last_contact[to][from] = now;
         }
         match packet {
-            Packet::Gossip { entries, is_answer } => {
-                let mut later_run = None;
-                self.step(to, |run| {
-                    let merged = run.gossip.merge(&entries, now);
-                    later_run = merged.later_run;
-                    if merged.is_news {
-                        run.effects.push(Effect::Look);
+            Packet::Gossip { entries, is_answer: is_reply } => {
+                let mut newer_generation = None;
+                self.step(to, |process| {
+                    let outcome = process.gossip.merge(&entries, now);
+                    newer_generation = outcome.later_run;
+                    if outcome.is_news {
+                        process.effects.push(Effect::Look);
                     }
-                    if !is_answer {
+                    if !is_reply {
                         let packet = Packet::Gossip {
-                            entries: run.gossip.entries(),
+                            entries: process.gossip.entries(),
                             is_answer: true,
                         };
-                        run.effects.push(Effect::Send { to: from, packet });
+                        process.effects.push(Effect::Send { to: from, packet });
                     }
                 })?;
-                match later_run {
-                    Some(found) => self.hear_of_later_run(to, found),
+                match newer_generation {
+                    Some(generation) => self.hear_of_later_run(to, generation),
                     None => Ok(()),
                 }
             }
             Packet::Request { call, request } => {
-                self.step(to, |run| run.answer(from, call, request))
+                self.step(to, |process| process.answer(from, call, request))
             }
-            Packet::Reply { call, reply } => self.step(to, |run| run.reply(call, reply)),
+            Packet::Reply { call, reply } => self.step(to, |process| process.reply(call, reply)),
         }
     }
 
     pub(super) fn gossip(&mut self, node: usize) -> Step {
-        let Some(run) = self.machines[node].run.as_mut() else {
+        let Some(process) = self.machines[node].run.as_mut() else {
             return Ok(());
         };
-        run.gossip.beat();
-        let entries = run.gossip.entries();
-        // Those that are connected and not heard of are introduced; seeds are connected from the start.
+        process.gossip.beat();
+        let entries = process.gossip.entries();
+        // The first three nodes are the seeds, which every node knows from the start. Other peers are learned through
+        // gossip.
         let mut peers: Vec<_> = (0..self.plan.nodes.min(3))
-            .chain(run.gossip.peers())
+            .chain(process.gossip.peers())
             .filter(|peer| *peer != node)
             .collect();
         peers.sort_unstable();
@@ -103,27 +104,27 @@ impl World<'_> {
         Ok(())
     }
 
-    /// What the connections of a node have come to.
+    /// Updates the state of the links of `node` from the real state of the network.
     pub(super) fn keep_links(&mut self, node: usize) {
         let now = self.now();
-        let begun = self.begun;
-        let instant = |at: Millis| begun + Duration::from_millis(at);
+        let started_at = self.begun;
+        let instant = |at: Millis| started_at + Duration::from_millis(at);
         let states: Vec<_> = (0..self.plan.nodes)
             .filter(|peer| *peer != node)
             .map(|peer| {
                 let machine = &self.machines[peer];
-                let carries = self.network.carries(node, peer) && self.network.opens(node, peer);
-                let answers = machine.stalled_until <= now;
-                (peer, machine.run.is_some(), carries, answers)
+                let is_connected = self.network.carries(node, peer) && self.network.opens(node, peer);
+                let is_responsive = machine.stalled_until <= now;
+                (peer, machine.run.is_some(), is_connected, is_responsive)
             })
             .collect();
-        let Some(run) = self.machines[node].run.as_mut() else {
+        let Some(process) = self.machines[node].run.as_mut() else {
             return;
         };
-        for (peer, is_up, carries, answers) in states {
+        for (peer, is_up, is_connected, is_responsive) in states {
             let connecting = || LinkStatus::new(LinkState::Connecting, None);
-            let link = run.links.entry(address(peer)).or_insert_with(connecting);
-            link.state = match (&link.state, is_up, carries, answers) {
+            let link = process.links.entry(address(peer)).or_insert_with(connecting);
+            link.state = match (&link.state, is_up, is_connected, is_responsive) {
                 (LinkState::Refused { since }, false, true, _) => {
                     LinkState::Refused { since: *since }
                 }
@@ -135,7 +136,7 @@ impl World<'_> {
                     LinkState::Connected
                 }
                 (LinkState::Unreachable { .. }, ..) => link.state.clone(),
-                // A connection that carries nothing breaks when its keep-alive is not answered.
+                // A dead connection looks healthy until its keep-alive times out.
                 (LinkState::Connected, ..) if self.rng.happens(100 - 100 * TICK / KEEP_ALIVE) => {
                     LinkState::Connected
                 }
