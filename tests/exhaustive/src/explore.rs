@@ -8,7 +8,7 @@ use stateright::{Checker, HasDiscoveries, Model as _};
 use crate::model::Fleet;
 
 /// What must hold in every state; the properties of [`Fleet`] that are not there to show that there was something to see.
-pub const RULES: [&str; 2] = ["no step breaks an invariant", "it heals"];
+pub const RULES: [&str; 2] = ["no step violates an invariant", "the fleet converges"];
 
 /// Goes through all that `fleet` can do, breadth first, no further than `depth` steps, until `finish`.
 pub fn explore(fleet: Fleet, depth: Option<usize>, finish: HasDiscoveries) -> impl Checker<Fleet> {

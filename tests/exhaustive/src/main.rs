@@ -63,22 +63,22 @@ fn main() -> anyhow::Result<ExitCode> {
         .into_iter()
         .find_map(|property| Some((property, checker.discovery(property)?)));
     if let Some((property, path)) = &broken {
-        writeln!(out, "not so: {property}")?;
+        writeln!(out, "property violated: {property}")?;
         for step in path.clone().into_actions() {
             writeln!(out, "  {step:?}")?;
         }
     }
     writeln!(
         out,
-        "{bounds}: {} states, {} steps between them, depth {}; {:.1} s, {}",
+        "{bounds}: {} states, {} transitions, depth {}; {:.1} s, {}",
         checker.unique_state_count(),
         checker.state_count(),
         checker.max_depth(),
         begun.elapsed().as_secs_f64(),
         if broken.is_some() {
-            "an invariant is broken"
+            "invariant violated"
         } else {
-            "no invariant is broken"
+            "no violations"
         },
     )?;
     Ok(match broken {

@@ -35,7 +35,7 @@ impl fmt::Display for Bounds {
         } = self;
         write!(
             f,
-            "{nodes} nodes, {claims} claims, {successions} successions, {writes} writes, {crashes} losses of memory"
+            "{nodes} nodes, {claims} claims, {successions} successions, {writes} writes, {crashes} crashes"
         )
     }
 }
@@ -156,7 +156,7 @@ impl Model for Fleet {
         }
         for (before, after) in state.nodes.iter().zip(&next.nodes) {
             if after.highest_term() < before.highest_term() {
-                next.broken = Some("I1: a term has fallen");
+                next.broken = Some("I1: a node's term decreased");
             }
             if !before.held().is_subset(&after.held()) {
                 next.broken = Some("I4: a node has lost a revision");
@@ -170,12 +170,12 @@ impl Model for Fleet {
         vec![
             Property::always(kept, |_, state: &State| state.broken.is_none()),
             Property::always(heals_again, |_, state: &State| heals(state)),
-            Property::sometimes("two leaders at once", |_, state: &State| {
+            Property::sometimes("two concurrent leaders", |_, state: &State| {
                 let leaders = state.nodes.iter().filter(|node| node.leads.is_some());
                 leaders.count() > 1
             }),
             Property::sometimes(
-                "all that is written is committed",
+                "all writes are committed",
                 |model: &Self, state: &State| {
                     let committed = state
                         .acknowledged
@@ -184,7 +184,7 @@ impl Model for Fleet {
                     committed.count() == model.bounds.writes
                 },
             ),
-            Property::sometimes("what was told of has lost", |_, state: &State| {
+            Property::sometimes("an acknowledged write became a conflict", |_, state: &State| {
                 let mut told = state.acknowledged.iter();
                 told.any(|(stamp, _)| {
                     let mut nodes = state.nodes.iter();

@@ -95,7 +95,7 @@ impl Fleet {
             candidate.leads = Some(term);
             let mut others = state.bids.iter().filter(|other| other.is_elected);
             if others.any(|other| other.term == term) {
-                state.broken = Some("I2: two nodes were elected to lead in one term");
+                state.broken = Some("I2: two nodes were elected in the same term");
             }
         }
         *state.bids.get_mut(number)? = bid;
@@ -281,7 +281,7 @@ impl Fleet {
             .collect();
         if written.committed && !before.iter().all(|stamp| writing.ancestry.contains(stamp)) {
             state.broken =
-                Some("I4: what is committed does not come after what was before it began");
+                Some("I4: a committed write does not descend from an earlier committed write");
         }
         state.acknowledged.push((stamp, written.committed));
         Some(())

@@ -58,8 +58,8 @@ fn two_nodes_keep_what_they_acknowledge() {
             checker.assert_no_discovery(rule);
         }
         // There was something to see.
-        checker.assert_any_discovery("two leaders at once");
-        checker.assert_any_discovery("all that is written is committed");
+        checker.assert_any_discovery("two concurrent leaders");
+        checker.assert_any_discovery("all writes are committed");
     }
 }
 
@@ -89,5 +89,5 @@ fn that_promises_are_not_kept_is_found() {
         keeps_promises: false,
         ..good(THREE)
     };
-    assert_eq!(broken(fleet, 12), Some("it heals"));
+    assert_eq!(broken(fleet, 12), Some("the fleet converges"));
 }

@@ -82,7 +82,7 @@ impl MemoryFleet {
         };
         let mut fleet = Self {
             network: MemoryNetwork::default(),
-            directory: directory.expect("a temporary directory"),
+            directory: directory.expect("failed to create a temporary directory"),
             size,
             timing,
             running: BTreeMap::new(),
@@ -101,7 +101,7 @@ impl MemoryFleet {
         let (id, address) = (id(number), address(number));
         // What a lost machine still holds open.
         self.network.kill(address);
-        let name = FleetName::new("shop").expect("a name");
+        let name = FleetName::new("shop").expect("invalid fleet name");
         let identity = Identity::node(name.clone(), id.clone());
         let (port, incoming) = self.network.listen(identity, address);
         let seeds = (1..=SEEDS.min(self.size)).map(|seed| self::address(seed).to_string());
@@ -111,7 +111,7 @@ impl MemoryFleet {
             ..ClusterConfig::new(name, id.clone(), address)
         };
         let path = self.directory.path().join(format!("{id}.redb"));
-        let store = until("the store is free", RELEASE, || match Store::open(&path) {
+        let store = until("the store is released", RELEASE, || match Store::open(&path) {
             Ok(store) => Some(store),
             Err(StoreError::InUse { .. }) => None,
             Err(error) => panic!("{error}"),
@@ -119,7 +119,7 @@ impl MemoryFleet {
         let store = store.await;
         let (cluster, peers) = Cluster::start_on(config, store, port)
             .await
-            .expect("a node that starts");
+            .expect("failed to start the node");
         let serving = tokio::spawn(async move {
             let server = tonic::transport::Server::builder().add_service(peers);
             // It ends with the port.
@@ -146,12 +146,12 @@ impl MemoryFleet {
 
     /// Node `number`, which must run.
     pub fn node(&self, number: usize) -> &MemoryNode {
-        self.running.get(&number).expect("a node that runs")
+        self.running.get(&number).expect("node is not running")
     }
 
     /// The process of node `number` dies.
     pub fn kill(&mut self, number: usize) -> NodeId {
-        let node = self.running.remove(&number).expect("a node that runs");
+        let node = self.running.remove(&number).expect("node is not running");
         self.network.kill(node.address);
         node.serving.abort();
         node.id
@@ -159,7 +159,7 @@ impl MemoryFleet {
 
     /// The machine of node `number` is gone: nobody hears that its process is.
     pub fn lose(&mut self, number: usize) -> NodeId {
-        let node = self.running.remove(&number).expect("a node that runs");
+        let node = self.running.remove(&number).expect("node is not running");
         self.network.cut_off(&[node.address], usize::MAX);
         node.serving.abort();
         node.id
@@ -190,7 +190,7 @@ impl MemoryFleet {
     /// When that takes longer than `limit`.
     pub async fn until_whole(&self, limit: Duration) -> usize {
         let count = self.running.len();
-        until("the fleet is whole", limit, || {
+        until("the fleet has converged", limit, || {
             let is_whole = self.nodes().all(|node| {
                 node.view().live_count() == count && node.view().unmet_seeds.is_empty()
             });
@@ -205,7 +205,7 @@ impl MemoryFleet {
     /// When that takes longer than `limit`.
     pub async fn until_noticed(&self, id: &NodeId, limit: Duration) -> Duration {
         let begun = Instant::now();
-        until("all have noticed", limit, || {
+        until("all nodes have detected the failure", limit, || {
             let is_noticed = !self.nodes().any(|node| node.counts_on(id));
             is_noticed.then_some(())
         })
@@ -236,7 +236,7 @@ impl MemoryFleet {
     /// # Panics
     /// When that takes longer than `limit`.
     pub async fn until_stored(&self, stamp: Stamp, limit: Duration) {
-        until("all have stored the revision", limit, || {
+        until("all nodes have stored the revision", limit, || {
             let is_stored = self.nodes().all(|node| node.spec() == Some(stamp));
             is_stored.then_some(())
         })
@@ -254,17 +254,17 @@ pub async fn until<T>(what: &str, limit: Duration, mut probe: impl FnMut() -> Op
         if let Some(value) = probe() {
             return value;
         }
-        assert!(begun.elapsed() < limit, "{what}: not within {limit:?}");
+        assert!(begun.elapsed() < limit, "timed out after {limit:?} waiting until {what}");
         tokio::time::sleep(POLL).await;
     }
 }
 
 fn id(number: usize) -> NodeId {
-    NodeId::new(format!("lb{number:04}")).expect("an id")
+    NodeId::new(format!("lb{number:04}")).expect("invalid node ID")
 }
 
 fn address(number: usize) -> SocketAddr {
     let base = u32::from(Ipv4Addr::new(10, 0, 0, 0));
-    let number = u32::try_from(number).expect("a small number");
+    let number = u32::try_from(number).expect("node number is too large");
     SocketAddr::new(Ipv4Addr::from(base + number).into(), PORT)
 }

@@ -10,7 +10,7 @@
 #![allow(
     clippy::expect_used,
     clippy::panic,
-    reason = "a harness fails by panicking, so that the test fails with the reason"
+    reason = "a test harness reports failures by panicking"
 )]
 
 pub mod fleet;

@@ -230,7 +230,7 @@ impl Network for MemoryPort {
                 if peer.node_id() == Some(&node) {
                     Ok(TokioIo::new(stream))
                 } else {
-                    Err(io::Error::other("another node answers there"))
+                    Err(io::Error::other("a different node listens at this address"))
                 }
             }
         });
@@ -240,7 +240,7 @@ impl Network for MemoryPort {
 
 fn endpoint(address: SocketAddr) -> Endpoint {
     Endpoint::from_shared(format!("http://{address}"))
-        .expect("an address is an authority")
+        .expect("a socket address is a valid URI authority")
         .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
         .keep_alive_while_idle(true)

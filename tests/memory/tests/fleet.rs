@@ -1,7 +1,7 @@
 //! A fleet of 30 nodes in one process: everyone has what was written and notices who is gone, a partition ends with one
 //! leader, and nothing of a fleet is left running.
 
-#![allow(clippy::unwrap_used, clippy::panic, reason = "only tests use it")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "test code")]
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -34,7 +34,7 @@ async fn write(fleet: &MemoryFleet, body: &str) {
             return;
         }
     }
-    panic!("a whole fleet refuses to write");
+    panic!("the converged fleet rejected every write");
 }
 
 async fn run() {
@@ -57,7 +57,7 @@ async fn run() {
         .collect();
     let leader = fleet.node(leader).id.clone();
     fleet.network().cut_off(&addresses, 1);
-    until("the others have a leader of their own", LIMIT, || {
+    until("the majority has elected a new leader", LIMIT, || {
         let others = fleet
             .nodes()
             .filter(|node| !addresses.contains(&node.address));
@@ -66,14 +66,14 @@ async fn run() {
         (first != leader && named.all(|other| other.as_ref() == Some(&first))).then_some(())
     })
     .await;
-    assert!(leaders(&fleet).contains(&Some(leader)), "two leaders");
+    assert!(leaders(&fleet).contains(&Some(leader)), "the minority should still follow the old leader");
     fleet.network().heal();
     fleet.until_whole(LIMIT).await;
     assert_eq!(leaders(&fleet).len(), 1);
     write(&fleet, "# and this, on both sides\n").await;
 
     fleet.end();
-    until("nothing of the fleet is left", LIMIT, || {
+    until("all tasks have stopped", LIMIT, || {
         (Handle::current().metrics().num_alive_tasks() == 0).then_some(())
     })
     .await;
