@@ -1,4 +1,4 @@
-//! Exploring a fleet on all processors.
+//! Runs the breadth-first search on all CPUs.
 
 use std::num::NonZeroUsize;
 use std::thread;
@@ -7,13 +7,14 @@ use stateright::{Checker, HasDiscoveries, Model as _};
 
 use crate::model::Fleet;
 
-/// What must hold in every state; the properties of [`Fleet`] that are not there to show that there was something to see.
+/// The names of the properties that must hold in every state. The model's other properties only show that the search
+/// reaches interesting states.
 pub const RULES: [&str; 2] = ["no step violates an invariant", "the fleet converges"];
 
-/// Goes through all that `fleet` can do, breadth first, no further than `depth` steps, until `finish`.
-pub fn explore(fleet: Fleet, depth: Option<usize>, finish: HasDiscoveries) -> impl Checker<Fleet> {
+/// Explores the states of `model` breadth first, up to `depth` steps or until the condition `finish` is met.
+pub fn explore(model: Fleet, depth: Option<usize>, finish: HasDiscoveries) -> impl Checker<Fleet> {
     let threads = thread::available_parallelism().map_or(1, NonZeroUsize::get);
-    let mut builder = fleet.checker().threads(threads).finish_when(finish);
+    let mut builder = model.checker().threads(threads).finish_when(finish);
     if let Some(depth) = depth {
         builder = builder.target_max_depth(depth);
     }

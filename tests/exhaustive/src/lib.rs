@@ -1,12 +1,12 @@
-//! All that a small fleet can do, explored to the end within bounds, by [stateright](https://docs.rs/stateright).
+//! Bounded model checking of document replication with [stateright](https://docs.rs/stateright).
 //!
-//! What is explored are the real rules of documents: the promises and answers of nodes, the writes of leaders, repair and
-//! gathering, over the storage of the simulation. Who leads is left to chance: any node may claim the next term at any
-//! moment above all that are known, so that nothing rests on there being one leader. A message arrives at any later moment or never, and so does its answer;
-//! any node may lose its memory at any moment, and has what it stored.
+//! [`FleetModel`] runs the production code for promises, request handlers, writes, repair and conflict gathering on the
+//! simulation's in-memory storage, and [`explore`] visits every interleaving within the given [`Bounds`]. Any node may
+//! claim the next term at any time, so nothing can depend on there being a single leader. Requests and responses may be
+//! delayed arbitrarily or lost. A leader may crash between any two steps and keeps only what it has stored.
 //!
-//! The rules keep all that they know in their storage. A state is therefore what the disks hold, who leads, and which
-//! writes are under way; for each step the rules are started on a copy of it.
+//! The production code keeps all its state in storage. A [`State`] therefore consists of the disk contents, the leaders
+//! and the writes in progress, and each step loads the code from a copy of a disk.
 
 mod explore;
 mod heal;

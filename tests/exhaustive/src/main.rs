@@ -1,4 +1,4 @@
-//! Explores a fleet within bounds, and says how much there was.
+//! Runs the model checker with the given bounds and prints the size of the state space and any counterexample.
 
 use std::io::Write as _;
 use std::process::ExitCode;
@@ -8,28 +8,28 @@ use clap::Parser;
 use hafleet_exhaustive::{Bounds, Fleet, RULES, explore};
 use stateright::{Checker as _, HasDiscoveries};
 
-/// Explore all that a fleet can do within bounds.
+/// Check every interleaving of a small fleet within the given bounds.
 #[derive(Parser)]
 struct Arguments {
-    /// How many nodes.
+    /// Number of nodes.
     #[arg(long, default_value_t = 3)]
     nodes: usize,
-    /// How often somebody claims to lead.
+    /// Maximum number of leadership claims.
     #[arg(long, default_value_t = 2)]
     claims: usize,
-    /// How many writes begin.
+    /// Maximum number of writes.
     #[arg(long, default_value_t = 2)]
     writes: usize,
-    /// How often somebody loses its memory.
+    /// Maximum number of leader crashes.
     #[arg(long, default_value_t = 0)]
     crashes: usize,
-    /// How often somebody takes over from a leader that is not heard.
+    /// Maximum number of attempts to take over from an unreachable leader.
     #[arg(long, default_value_t = 0)]
     successions: usize,
-    /// No further than so many steps.
+    /// Maximum number of steps in a path.
     #[arg(long)]
     depth: Option<usize>,
-    /// Let two nodes claim the same term.
+    /// Allow two nodes to claim the same term.
     #[arg(long)]
     shared_terms: bool,
 }
@@ -51,18 +51,18 @@ fn main() -> anyhow::Result<ExitCode> {
         crashes,
         successions,
     };
-    let begun = Instant::now();
-    let fleet = Fleet {
+    let started_at = Instant::now();
+    let model = Fleet {
         bounds,
         keeps_promises: true,
         shares_terms: shared_terms,
     };
-    let checker = explore(fleet, depth, HasDiscoveries::AnyFailures);
+    let checker = explore(model, depth, HasDiscoveries::AnyFailures);
     let mut out = std::io::stdout().lock();
-    let broken = RULES
+    let counterexample = RULES
         .into_iter()
         .find_map(|property| Some((property, checker.discovery(property)?)));
-    if let Some((property, path)) = &broken {
+    if let Some((property, path)) = &counterexample {
         writeln!(out, "property violated: {property}")?;
         for step in path.clone().into_actions() {
             writeln!(out, "  {step:?}")?;
@@ -74,14 +74,14 @@ fn main() -> anyhow::Result<ExitCode> {
         checker.unique_state_count(),
         checker.state_count(),
         checker.max_depth(),
-        begun.elapsed().as_secs_f64(),
-        if broken.is_some() {
+        started_at.elapsed().as_secs_f64(),
+        if counterexample.is_some() {
             "invariant violated"
         } else {
             "no violations"
         },
     )?;
-    Ok(match broken {
+    Ok(match counterexample {
         Some(_) => ExitCode::FAILURE,
         None => ExitCode::SUCCESS,
     })

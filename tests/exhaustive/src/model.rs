@@ -1,4 +1,4 @@
-//! What can happen next in a fleet, and what must never.
+//! The stateright model: the steps that are enabled in each state, and the properties to check.
 
 use std::fmt;
 
@@ -9,18 +9,17 @@ use crate::heal::heals;
 use crate::node::{KIND, Node};
 use crate::state::{Phase, State, Writing};
 
-/// How far it is explored.
+/// The limits that keep the state space finite.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Bounds {
-    /// How many nodes.
     pub nodes: usize,
-    /// How often somebody claims to lead.
+    /// The maximum number of leadership claims.
     pub claims: usize,
-    /// How many writes begin.
+    /// The maximum number of writes.
     pub writes: usize,
-    /// How often somebody loses its memory.
+    /// The maximum number of leader crashes.
     pub crashes: usize,
-    /// How often somebody who does not hear a leader asks the others, and takes over if they let it.
+    /// The maximum number of attempts to take over from an unreachable leader.
     pub successions: usize,
 }
 
@@ -40,63 +39,53 @@ impl fmt::Display for Bounds {
     }
 }
 
-/// A fleet within bounds.
+/// The model of a fleet that stateright explores.
 #[derive(Debug, Clone, Copy)]
 pub struct Fleet {
-    /// How far.
     pub bounds: Bounds,
-    /// Whether nodes keep what they promise to leaders. Without that it must be seen to fail.
+    /// Whether nodes honour their promises to leaders. If this is false, the search must find a violation.
     pub keeps_promises: bool,
-    /// Whether two nodes may claim the same term, knowing nothing of each other.
+    /// Whether two nodes may independently claim the same term.
     pub shares_terms: bool,
 }
 
-/// Something that happens.
+/// A state transition. Nodes, writes and elections are given by index, and `is_reply_delivered` is false if the reply
+/// is lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Step {
-    /// A node claims the next term that it knows of, and leads.
+    /// A node claims the next term and becomes a leader.
     Claim(usize),
-    /// A node hears nobody lead, nor does this peer, which is asked for its promise.
+    /// Neither `node` nor `peer` can reach a leader, so `node` requests a promise from `peer`.
     Stand {
-        /// Who wants to lead.
         node: usize,
-        /// Who is asked.
         peer: usize,
     },
-    /// That question arrives; the answer gets back or not.
+    /// The request for a promise arrives.
     Vote {
-        /// Of which attempt.
         bid: usize,
-        /// Whether it is heard.
         is_heard: bool,
     },
-    /// A client writes by way of a leader.
+    /// A leader starts a client's write.
     Begin(usize),
-    /// A leader's question for heads arrives; its answer gets back or not.
+    /// A leader's request for heads arrives at `peer`.
     Ask {
-        /// Of which write.
         write: usize,
-        /// Who is asked.
         peer: usize,
-        /// Whether the leader hears the answer.
         is_heard: bool,
     },
-    /// A leader waits for no more answers.
+    /// The leader of a write stops waiting for heads.
     Hear(usize),
-    /// A revision arrives; the answer gets back or not.
+    /// A pushed revision arrives at `peer`.
     Hand {
-        /// Of which write.
         write: usize,
-        /// To whom.
         peer: usize,
-        /// Whether the leader hears the answer.
         is_heard: bool,
     },
-    /// A leader waits for no more acknowledgements, and tells its client.
+    /// The leader of a write stops waiting for pushes and replies to its client.
     Tell(usize),
-    /// A node fetches what another has.
+    /// The first node fetches a revision from the second.
     Repair(usize, usize),
-    /// A node starts anew from its disk.
+    /// A leader restarts and keeps only what is on its disk.
     Crash(usize),
 }
 
@@ -128,9 +117,9 @@ impl Model for Fleet {
                 let peers = (0..self.bounds.nodes).filter(|peer| *peer != index);
                 steps.extend(peers.map(|peer| Step::Stand { node: index, peer }));
             }
-            let mut open = state.writings.iter().filter(|writing| writing.is_open());
-            let is_free = !open.any(|writing| writing.by == index);
-            if node.leads.is_some() && is_free && state.writings.len() < self.bounds.writes {
+            let mut open = state.writings.iter().filter(|write_state| write_state.is_open());
+            let is_idle = !open.any(|write_state| write_state.by == index);
+            if node.leads.is_some() && is_idle && state.writings.len() < self.bounds.writes {
                 steps.push(Step::Begin(index));
             }
             if node.leads.is_some() && state.crashes < self.bounds.crashes {
@@ -140,11 +129,11 @@ impl Model for Fleet {
                 steps.push(Step::Repair(index, peer));
             }
         }
-        for (bid, _) in state.bids.iter().enumerate().filter(|(_, bid)| bid.is_open) {
-            steps.extend([true, false].map(|is_heard| Step::Vote { bid, is_heard }));
+        for (election, _) in state.bids.iter().enumerate().filter(|(_, election)| election.is_open) {
+            steps.extend([true, false].map(|is_reply_delivered| Step::Vote { bid: election, is_heard: is_reply_delivered }));
         }
-        for (write, writing) in state.writings.iter().enumerate() {
-            self.of_write(write, writing, steps);
+        for (write, write_state) in state.writings.iter().enumerate() {
+            self.of_write(write, write_state, steps);
         }
     }
 
@@ -166,10 +155,10 @@ impl Model for Fleet {
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
-        let [kept, heals_again] = RULES;
+        let [no_violation, convergence] = RULES;
         vec![
-            Property::always(kept, |_, state: &State| state.broken.is_none()),
-            Property::always(heals_again, |_, state: &State| heals(state)),
+            Property::always(no_violation, |_, state: &State| state.broken.is_none()),
+            Property::always(convergence, |_, state: &State| heals(state)),
             Property::sometimes("two concurrent leaders", |_, state: &State| {
                 let leaders = state.nodes.iter().filter(|node| node.leads.is_some());
                 leaders.count() > 1
@@ -202,32 +191,33 @@ impl Model for Fleet {
 }
 
 impl Fleet {
-    fn of_write(&self, write: usize, writing: &Writing, steps: &mut Vec<Step>) {
-        let peers = (0..self.bounds.nodes).filter(|peer| *peer != writing.by);
-        let heard: &[bool] = if writing.is_open() {
+    /// Adds the enabled steps of one write. Pushes can still arrive after the write has finished.
+    fn of_write(&self, write: usize, write_state: &Writing, steps: &mut Vec<Step>) {
+        let peers = (0..self.bounds.nodes).filter(|peer| *peer != write_state.by);
+        let reply_outcomes: &[bool] = if write_state.is_open() {
             &[true, false]
         } else {
             &[false]
         };
         for peer in peers {
-            for is_heard in heard.iter().copied() {
-                if matches!(writing.phase, Phase::Asking) && !writing.asked.contains(&peer) {
+            for is_reply_delivered in reply_outcomes.iter().copied() {
+                if matches!(write_state.phase, Phase::Asking) && !write_state.asked.contains(&peer) {
                     steps.push(Step::Ask {
                         write,
                         peer,
-                        is_heard,
+                        is_heard: is_reply_delivered,
                     });
                 }
-                if writing.stamp().is_some() && !writing.handed.contains(&peer) {
+                if write_state.stamp().is_some() && !write_state.handed.contains(&peer) {
                     steps.push(Step::Hand {
                         write,
                         peer,
-                        is_heard,
+                        is_heard: is_reply_delivered,
                     });
                 }
             }
         }
-        match writing.phase {
+        match write_state.phase {
             Phase::Asking => steps.push(Step::Hear(write)),
             Phase::Handing(_) => steps.push(Step::Tell(write)),
             Phase::Over(_) => {}

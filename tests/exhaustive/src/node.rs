@@ -1,4 +1,4 @@
-//! One node: the real rules on a disk.
+//! One node of the model, which runs the production code on an in-memory disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -12,18 +12,19 @@ use hafleet_cluster::{LinkState, Liveness, Member, Role, Standing, View};
 use hafleet_model::{DocumentKind, NodeId, Stamp, Term};
 use hafleet_simulation::disk::MemoryStorage;
 
-/// The one kind of document that is written.
+/// The only document that the model writes.
 pub(crate) const KIND: DocumentKind = DocumentKind::Spec;
 const HISTORY: usize = 100;
 
-/// A node, and what it knows without its disk.
+/// A node's disk and its volatile leadership state.
 #[derive(Debug, Clone)]
 pub(crate) struct Node {
     disk: Arc<MemoryStorage>,
-    /// Of what is on the disk.
+    /// A hash of the disk content, for comparing states.
     fingerprint: u64,
-    /// The term in which it leads, and whether its documents were made ready for that.
+    /// The term in which this node leads.
     pub(crate) leads: Option<Term>,
+    /// The term for which this node has already collected heads from a quorum.
     pub(crate) ready: Option<Term>,
 }
 
@@ -50,8 +51,8 @@ pub(crate) fn index_of(id: &NodeId) -> Option<usize> {
 }
 
 fn clock() -> Clock {
-    let begun = Instant::now();
-    Clock::new(move || begun, || 0)
+    let now = Instant::now();
+    Clock::new(move || now, || 0)
 }
 
 fn load(disk: &Arc<MemoryStorage>) -> Option<Documents> {
@@ -77,18 +78,18 @@ impl Node {
         self.fingerprint = hasher.finish();
     }
 
-    /// Lets the rules do something on its disk. Other states have theirs.
-    pub(crate) fn act<T>(&mut self, act: impl FnOnce(&Documents) -> T) -> Option<T> {
+    /// Runs `operation` on a copy of the disk and keeps the copy, because other states share the original.
+    pub(crate) fn act<T>(&mut self, operation: impl FnOnce(&Documents) -> T) -> Option<T> {
         let disk = Arc::new(MemoryStorage::clone(&self.disk));
-        let done = act(&load(&disk)?);
+        let result = operation(&load(&disk)?);
         self.disk = disk;
         self.take_fingerprint();
-        Some(done)
+        Some(result)
     }
 
-    /// Looks at what the rules say, without a change.
-    pub(crate) fn look<T>(&self, look: impl FnOnce(&Documents) -> T) -> Option<T> {
-        load(&self.disk).map(|documents| look(&documents))
+    /// Runs `query`, which must not modify the documents.
+    pub(crate) fn look<T>(&self, query: impl FnOnce(&Documents) -> T) -> Option<T> {
+        load(&self.disk).map(|documents| query(&documents))
     }
 
     pub(crate) fn highest_term(&self) -> Term {
@@ -99,52 +100,52 @@ impl Node {
         self.look(|documents| documents.newest(KIND).map(|newest| newest.stamp()))?
     }
 
-    /// All that it has with its body: in the line or as a conflict.
+    /// Returns the IDs of all stored revisions, in the history or in the conflicts.
     pub(crate) fn held(&self) -> BTreeSet<Stamp> {
-        let held = self.look(|documents| {
-            let line = documents.history(KIND).unwrap_or_default();
-            let line = line.into_iter().map(|header| header.stamp);
-            line.chain(answer::conflicts(documents, KIND)).collect()
+        let stored = self.look(|documents| {
+            let history = documents.history(KIND).unwrap_or_default();
+            let history = history.into_iter().map(|header| header.stamp);
+            history.chain(answer::conflicts(documents, KIND)).collect()
         });
-        held.unwrap_or_default()
+        stored.unwrap_or_default()
     }
 
-    /// Its line.
+    /// Returns the IDs of the newest revision and its ancestors.
     pub(crate) fn line(&self) -> BTreeSet<Stamp> {
-        let line = self.look(|documents| {
+        let lineage = self.look(|documents| {
             let head = documents.newest(KIND).map(|newest| newest.stamp());
-            let before = head.map_or_else(Vec::new, |head| documents.ancestry(KIND, head));
-            before.into_iter().chain(head).collect()
+            let ancestors = head.map_or_else(Vec::new, |head| documents.ancestry(KIND, head));
+            ancestors.into_iter().chain(head).collect()
         });
-        line.unwrap_or_default()
+        lineage.unwrap_or_default()
     }
 
-    /// Catches up by one revision that `peer` has, when the rules of repair find that there is one.
-    pub(crate) fn repair(&mut self, me: usize, peer: usize, other: &Self) -> Option<()> {
-        let view = fleet(me, None, [(peer, other.head())])?;
-        let mut course = Course::new(KIND, Duration::ZERO, Duration::from_secs(1));
+    /// Fetches one revision from `other`, whose index is `peer`. Returns `None` if there is nothing to repair.
+    pub(crate) fn repair(&mut self, index: usize, peer: usize, other: &Self) -> Option<()> {
+        let view = fleet(index, None, [(peer, other.head())])?;
+        let mut repair_state = Course::new(KIND, Duration::ZERO, Duration::from_secs(1));
         let mut fetch =
             self.look(
-                |documents| match course.next(&view, documents, Instant::now()) {
+                |documents| match repair_state.next(&view, documents, Instant::now()) {
                     Next::Fetch(fetch) => Some(fetch),
                     Next::Wait(_) => None,
                 },
             )??;
         fetch.next_holder(index_of)?;
-        let stamp = fetch.stamp();
-        let fetched = other.look(|documents| answer::fetch(documents, KIND, Some(stamp)))?;
+        let revision_id = fetch.stamp();
+        let fetched = other.look(|documents| answer::fetch(documents, KIND, Some(revision_id)))?;
         let (document, ancestry) = fetched.ok()?;
         self.act(|documents| take_in(documents, document, &ancestry))?
             .ok()
     }
 
-    /// Takes in what `other` keeps as conflicts.
+    /// Copies the conflicts of `other` and returns whether any were new.
     pub(crate) fn gather(&mut self, other: &Self) -> Option<bool> {
-        let stamps = other.look(|documents| answer::conflicts(documents, KIND))?;
+        let revision_ids = other.look(|documents| answer::conflicts(documents, KIND))?;
         let mut has_changed = false;
-        for stamp in stamps {
-            let is_known = self.look(|documents| documents.is_known(KIND, stamp))?;
-            let fetched = other.look(|documents| answer::fetch(documents, KIND, Some(stamp)))?;
+        for revision_id in revision_ids {
+            let is_known = self.look(|documents| documents.is_known(KIND, revision_id))?;
+            let fetched = other.look(|documents| answer::fetch(documents, KIND, Some(revision_id)))?;
             if let (false, Ok((document, _))) = (is_known, fetched) {
                 self.act(|documents| documents.gather(document))?.ok()?;
                 has_changed = true;
@@ -155,40 +156,40 @@ impl Node {
 }
 
 fn address(node: usize) -> SocketAddr {
-    let last = u8::try_from(node + 1).unwrap_or(u8::MAX);
-    SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, last)), 7400)
+    let last_octet = u8::try_from(node + 1).unwrap_or(u8::MAX);
+    SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, last_octet)), 7400)
 }
 
-/// The fleet as `me` sees it, all live: with those `others` and what they say is their newest.
+/// Returns the view of node `index`, in which all nodes are live. `peers` gives each peer's index and newest revision.
 pub(crate) fn fleet(
-    me: usize,
-    leads: Option<Term>,
-    others: impl IntoIterator<Item = (usize, Option<Stamp>)>,
+    index: usize,
+    leader_term: Option<Term>,
+    peers: impl IntoIterator<Item = (usize, Option<Stamp>)>,
 ) -> Option<Arc<View>> {
-    let member = |(node, held): (usize, Option<Stamp>)| {
+    let member = |(node, head): (usize, Option<Stamp>)| {
         let mut report = blank_report(id(node)?, 1, address(node));
         report.knows_origins = true;
-        report.held = BTreeMap::from_iter(held.map(|stamp| (KIND, stamp)));
+        report.held = BTreeMap::from_iter(head.map(|revision_id| (KIND, revision_id)));
         Some(Member {
             report: report.into(),
             liveness: Liveness::Live,
             last_seen_ms: 0,
-            is_self: node == me,
-            link: (node != me).then_some(LinkState::Connected),
+            is_self: node == index,
+            link: (node != index).then_some(LinkState::Connected),
             lost: BTreeMap::new(),
             is_counted: true,
         })
     };
-    let members = others.into_iter().chain([(me, None)]).map(member);
-    let role = leads.map_or(Role::Settling { reason: "" }, Role::Leader);
+    let members = peers.into_iter().chain([(index, None)]).map(member);
+    let role = leader_term.map_or(Role::Settling { reason: "" }, Role::Leader);
     Some(Arc::new(View {
         members: members.collect::<Option<_>>()?,
         unmet_seeds: Vec::new(),
         seeds_short: None,
         leadership: Standing {
             role,
-            leader: leads.and(id(me)),
-            term: leads.unwrap_or_default(),
+            leader: leader_term.and(id(index)),
+            term: leader_term.unwrap_or_default(),
         },
     }))
 }

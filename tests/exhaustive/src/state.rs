@@ -1,4 +1,4 @@
-//! Where a fleet stands.
+//! The state of the model: nodes, writes and elections.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{Hash, Hasher};
@@ -12,63 +12,62 @@ use hafleet_model::{NodeId, Stamp, Term, Texts};
 
 use crate::node::{KIND, Node, fleet, id};
 
-/// Where a write stands.
+/// The progress of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Phase {
-    /// Heads are asked for.
     Asking,
-    /// It is handed to peers.
     Handing(Stamp),
-    /// Its leader is done with it, one way or another. What was sent may still arrive.
+    /// The leader has completed or abandoned the write. Pushes that it has sent may still arrive.
     Over(Option<Stamp>),
 }
 
-/// What a peer answered to a leader that asked for its heads: what is its newest, or a later term.
+/// A peer's reply to a request for heads: its newest revision, or a later term.
 pub(crate) type Heads = Result<Option<Stamp>, Term>;
 
-/// A write, from its beginning.
+/// A write that has started, and the delivery state of its messages.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Writing {
     pub(crate) number: usize,
     pub(crate) by: usize,
     pub(crate) term: Term,
     pub(crate) phase: Phase,
-    /// Whom the question for heads has reached, and the answers that came back.
+    /// The peers that have received the request for heads.
     pub(crate) asked: BTreeSet<usize>,
+    /// The replies that have reached the leader.
     pub(crate) heads: BTreeMap<usize, Heads>,
-    /// What comes before the revision, newest first.
+    /// The ancestors of the revision, newest first.
     pub(crate) ancestry: Vec<Stamp>,
-    /// Whom the revision has reached, and who is known to have stored it.
+    /// The peers that have received the revision.
     pub(crate) handed: BTreeSet<usize>,
+    /// The peers whose acknowledgement has reached the leader.
     pub(crate) stored: BTreeSet<usize>,
-    /// How many writes were acknowledged when it began.
+    /// The number of writes that had been acknowledged when this one started.
     pub(crate) begun: usize,
 }
 
-/// An attempt to take over from a leader that is not heard: one peer hears nobody either, and is asked for its promise.
+/// An attempt to take over from an unreachable leader, with the promise of one peer that cannot reach it either.
 #[derive(Debug, Clone)]
 pub(crate) struct Bid {
-    /// What follows from the rest.
+    /// Determined by the other fields, and therefore not compared or hashed.
     pub(crate) machine: Succession,
     pub(crate) by: usize,
     pub(crate) peer: usize,
     pub(crate) term: Term,
     pub(crate) is_open: bool,
-    /// Whether it has come to lead by it.
     pub(crate) is_elected: bool,
 }
 
 impl Bid {
     fn key(&self) -> (usize, usize, u64, bool, bool) {
         let Self {
-            by,
+            by: candidate,
             peer,
             term,
             is_open,
             is_elected,
             ..
         } = self;
-        (*by, *peer, term.0, *is_open, *is_elected)
+        (*candidate, *peer, term.0, *is_open, *is_elected)
     }
 }
 
@@ -84,23 +83,23 @@ impl Hash for Bid {
     }
 }
 
-/// Where a whole fleet stands.
+/// One state of the whole fleet.
 #[derive(Debug, Clone, PartialEq, Hash)]
 pub struct State {
     pub(crate) nodes: Vec<Node>,
     pub(crate) writings: Vec<Writing>,
     pub(crate) bids: Vec<Bid>,
-    /// What clients were told of: which revision, and whether as committed.
+    /// The acknowledged revisions, each with whether it was committed.
     pub(crate) acknowledged: Vec<(Stamp, bool)>,
     pub(crate) crashes: usize,
     pub(crate) claims: usize,
-    /// The invariant that a step has broken.
+    /// The invariant that the last step violated.
     pub(crate) broken: Option<&'static str>,
 }
 
 impl Writing {
-    /// The machine of this write, as it was when it began.
-    pub(crate) fn machine(&self, nodes: usize, ready: Option<Term>) -> Option<(Write, Step)> {
+    /// Recreates the write's state machine in its initial state.
+    pub(crate) fn machine(&self, nodes: usize, prepared_term: Option<Term>) -> Option<(Write, Step)> {
         let request = WriteRequest {
             kind: KIND,
             body: format!("write {}", self.number).into(),
@@ -111,37 +110,37 @@ impl Writing {
             texts: Texts::default(),
         };
         let view = self.view(nodes)?;
-        Write::begin(&id(self.by)?, request, &view, ready, 0).ok()
+        Write::begin(&id(self.by)?, request, &view, prepared_term, 0).ok()
     }
 
-    /// The fleet as its leader sees it: everyone is there.
+    /// Returns the leader's view, in which all nodes are live.
     pub(crate) fn view(&self, nodes: usize) -> Option<Arc<View>> {
-        let others = (0..nodes).filter(|node| *node != self.by);
-        fleet(self.by, Some(self.term), others.map(|node| (node, None)))
+        let peers = (0..nodes).filter(|node| *node != self.by);
+        fleet(self.by, Some(self.term), peers.map(|node| (node, None)))
     }
 
-    /// The answers to the question for heads, as the machine takes them.
+    /// Returns the received heads in the form that the state machine expects.
     pub(crate) fn answers(&self) -> Option<Vec<(NodeId, Answer)>> {
-        let answer = |(node, heads): (&usize, &Heads)| {
+        let to_response = |(node, heads): (&usize, &Heads)| {
             let heads = match heads {
-                Ok(newest) => Ok(newest.map(|stamp| (KIND, stamp)).into_iter().collect()),
+                Ok(newest) => Ok(newest.map(|revision_id| (KIND, revision_id)).into_iter().collect()),
                 Err(later) => Err(AskError::LaterTerm(*later)),
             };
             Some((id(*node)?, heads))
         };
-        self.heads.iter().map(answer).collect()
+        self.heads.iter().map(to_response).collect()
     }
 
     pub(crate) fn is_open(&self) -> bool {
         !matches!(self.phase, Phase::Over(_))
     }
 
-    /// What it has written, and hands or has handed to peers.
+    /// Returns the ID of the revision once the leader has appended it.
     pub(crate) fn stamp(&self) -> Option<Stamp> {
         match self.phase {
             Phase::Asking => None,
-            Phase::Handing(stamp) => Some(stamp),
-            Phase::Over(stamp) => stamp,
+            Phase::Handing(revision_id) => Some(revision_id),
+            Phase::Over(revision_id) => revision_id,
         }
     }
 }

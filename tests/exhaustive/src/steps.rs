@@ -1,4 +1,4 @@
-//! What each step does: the driver of the rules, as agents have one.
+//! Executes each [`Step`] by driving the production state machines as an agent would.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,28 +13,28 @@ use crate::node::{KIND, Node, fleet, id, index_of};
 use crate::state::{Bid, Phase, State, Writing};
 
 impl Fleet {
-    /// None when the step makes no sense.
+    /// Applies `step` to `state`. Returns `None` if the step is not possible.
     pub(crate) fn take(&self, state: &mut State, step: Step) -> Option<()> {
         match step {
             Step::Claim(node) => self.claim(state, node),
             Step::Stand { node, peer } => self.stand(state, node, peer),
-            Step::Vote { bid, is_heard } => self.vote(state, bid, is_heard),
-            Step::Begin(by) => self.begin(state, by),
+            Step::Vote { bid: election, is_heard: is_reply_delivered } => self.vote(state, election, is_reply_delivered),
+            Step::Begin(leader) => self.begin(state, leader),
             Step::Ask {
                 write,
                 peer,
-                is_heard,
-            } => self.ask(state, write, peer, is_heard),
+                is_heard: is_reply_delivered,
+            } => self.ask(state, write, peer, is_reply_delivered),
             Step::Hear(write) => self.hear(state, write),
             Step::Hand {
                 write,
                 peer,
-                is_heard,
-            } => self.hand(state, write, peer, is_heard),
+                is_heard: is_reply_delivered,
+            } => self.hand(state, write, peer, is_reply_delivered),
             Step::Tell(write) => self.tell(state, write),
-            Step::Repair(me, peer) => {
+            Step::Repair(node, peer) => {
                 let other = state.nodes.get(peer)?.clone();
-                state.nodes.get_mut(me)?.repair(me, peer, &other)
+                state.nodes.get_mut(node)?.repair(node, peer, &other)
             }
             Step::Crash(node) => {
                 state.crashes += 1;
@@ -44,12 +44,12 @@ impl Fleet {
     }
 
     fn claim(&self, state: &mut State, node: usize) -> Option<()> {
-        let own = state.nodes.get(node)?.highest_term();
-        let known = match self.shares_terms {
-            true => own,
+        let local_term = state.nodes.get(node)?.highest_term();
+        let highest_term = match self.shares_terms {
+            true => local_term,
             false => state.nodes.iter().map(Node::highest_term).max()?,
         };
-        let term = known.next();
+        let term = highest_term.next();
         let node = state.nodes.get_mut(node)?;
         node.act(|documents| documents.raise_term(term))?.ok()?;
         node.leads = Some(term);
@@ -57,18 +57,18 @@ impl Fleet {
         Some(())
     }
 
-    fn stand(&self, state: &mut State, by: usize, peer: usize) -> Option<()> {
-        let others = (0..self.bounds.nodes).filter(|node| *node != by);
-        let view = fleet(by, None, others.map(|node| (node, None)))?;
-        let mut machine = Succession::begin(&id(by)?, &view);
+    fn stand(&self, state: &mut State, candidate: usize, peer: usize) -> Option<()> {
+        let peers = (0..self.bounds.nodes).filter(|node| *node != candidate);
+        let view = fleet(candidate, None, peers.map(|node| (node, None)))?;
+        let mut machine = Succession::begin(&id(candidate)?, &view);
         let Next::AskPromises(_) = machine.heard(&id(peer)?, Ok(None)) else {
             return None;
         };
-        let node = state.nodes.get_mut(by)?;
+        let node = state.nodes.get_mut(candidate)?;
         let term = node.act(|documents| machine.promise(documents))?.ok()?;
         state.bids.push(Bid {
             machine,
-            by,
+            by: candidate,
             peer,
             term,
             is_open: true,
@@ -77,36 +77,36 @@ impl Fleet {
         Some(())
     }
 
-    fn vote(&self, state: &mut State, number: usize, is_heard: bool) -> Option<()> {
-        let mut bid = state.bids.get(number)?.clone();
-        let (leader, term) = (id(bid.by)?, bid.term);
-        let asked = state.nodes.get_mut(bid.peer)?;
-        let has_promised = asked.act(|documents| match self.keeps_promises {
+    fn vote(&self, state: &mut State, index: usize, is_reply_delivered: bool) -> Option<()> {
+        let mut election = state.bids.get(index)?.clone();
+        let (leader, term) = (id(election.by)?, election.term);
+        let voter = state.nodes.get_mut(election.peer)?;
+        let has_promised = voter.act(|documents| match self.keeps_promises {
             true => answer::heads(documents, &leader, term).is_ok(),
             false => true,
         })?;
-        let next = bid.machine.promised(&id(bid.peer)?, has_promised);
-        let candidate = state.nodes.get_mut(bid.by)?;
-        // A promise is worth nothing once the node knows a later term.
+        let action = election.machine.promised(&id(election.peer)?, has_promised);
+        let candidate = state.nodes.get_mut(election.by)?;
+        // A promise is void once the candidate knows a later term.
         let is_latest = candidate.highest_term() == term;
-        bid.is_open = false;
-        bid.is_elected = is_heard && is_latest && next == Next::End(Outcome::Elected(term));
-        if bid.is_elected {
+        election.is_open = false;
+        election.is_elected = is_reply_delivered && is_latest && action == Next::End(Outcome::Elected(term));
+        if election.is_elected {
             candidate.leads = Some(term);
-            let mut others = state.bids.iter().filter(|other| other.is_elected);
-            if others.any(|other| other.term == term) {
+            let mut winners = state.bids.iter().filter(|other| other.is_elected);
+            if winners.any(|other| other.term == term) {
                 state.broken = Some("I2: two nodes were elected in the same term");
             }
         }
-        *state.bids.get_mut(number)? = bid;
+        *state.bids.get_mut(index)? = election;
         Some(())
     }
 
-    fn begin(&self, state: &mut State, by: usize) -> Option<()> {
-        let leader = state.nodes.get(by)?;
-        let writing = Writing {
+    fn begin(&self, state: &mut State, leader_index: usize) -> Option<()> {
+        let leader = state.nodes.get(leader_index)?;
+        let write_state = Writing {
             number: state.writings.len(),
-            by,
+            by: leader_index,
             term: leader.leads?,
             phase: Phase::Asking,
             asked: BTreeSet::new(),
@@ -116,17 +116,17 @@ impl Fleet {
             stored: BTreeSet::new(),
             begun: state.acknowledged.len(),
         };
-        let (_, step) = writing.machine(self.bounds.nodes, leader.ready)?;
+        let (_, step) = write_state.machine(self.bounds.nodes, leader.ready)?;
         let write = state.writings.len();
-        state.writings.push(writing);
+        state.writings.push(write_state);
         self.go_on(state, write, step)
     }
 
-    fn ask(&self, state: &mut State, write: usize, peer: usize, is_heard: bool) -> Option<()> {
-        let writing = state.writings.get_mut(write)?;
-        let (leader, term) = (id(writing.by)?, writing.term);
-        let asked = state.nodes.get_mut(peer)?;
-        let heads = asked.act(|documents| match self.keeps_promises {
+    fn ask(&self, state: &mut State, write: usize, peer: usize, is_reply_delivered: bool) -> Option<()> {
+        let write_state = state.writings.get_mut(write)?;
+        let (leader, term) = (id(write_state.by)?, write_state.term);
+        let peer_node = state.nodes.get_mut(peer)?;
+        let heads = peer_node.act(|documents| match self.keeps_promises {
             true => answer::heads(documents, &leader, term),
             false => Ok(documents.heads()),
         })?;
@@ -134,72 +134,72 @@ impl Fleet {
             Ok(heads) => Ok(heads
                 .into_iter()
                 .find(|(kind, _)| *kind == KIND)
-                .map(|(_, stamp)| stamp)),
+                .map(|(_, revision_id)| revision_id)),
             Err(Refusal::LaterTerm(later)) => Err(later),
             Err(_) => return None,
         };
-        writing.asked.insert(peer);
-        if is_heard {
-            writing.heads.insert(peer, heads);
+        write_state.asked.insert(peer);
+        if is_reply_delivered {
+            write_state.heads.insert(peer, heads);
         }
         Some(())
     }
 
     fn hear(&self, state: &mut State, write: usize) -> Option<()> {
-        let writing = state.writings.get(write)?;
-        let (machine, _) = writing.machine(self.bounds.nodes, None)?;
-        let answers = writing.answers()?;
-        let leader = state.nodes.get(writing.by)?;
-        let step = leader.look(|documents| machine.heard(documents, &answers))?;
+        let write_state = state.writings.get(write)?;
+        let (machine, _) = write_state.machine(self.bounds.nodes, None)?;
+        let responses = write_state.answers()?;
+        let leader = state.nodes.get(write_state.by)?;
+        let step = leader.look(|documents| machine.heard(documents, &responses))?;
         self.go_on(state, write, step)
     }
 
     fn go_on(&self, state: &mut State, write: usize, step: write::Step) -> Option<()> {
-        let by = state.writings.get(write)?.by;
+        let leader_index = state.writings.get(write)?.by;
         match step {
             write::Step::AskHeads { .. } => Some(()),
             write::Step::Fetch { from } => {
                 let holder = state.nodes.get(index_of(&from)?)?;
                 let fetched = holder.look(|documents| answer::fetch(documents, KIND, None))?;
                 let (document, ancestry) = fetched.ok()?;
-                let leader = state.nodes.get_mut(by)?;
-                let taken = leader.act(|documents| take_in(documents, document, &ancestry))?;
+                let leader = state.nodes.get_mut(leader_index)?;
+                let adopted = leader.act(|documents| take_in(documents, document, &ancestry))?;
                 let (machine, _) = state
                     .writings
                     .get(write)?
                     .machine(self.bounds.nodes, None)?;
-                self.go_on(state, write, machine.fetched(taken))
+                self.go_on(state, write, machine.fetched(adopted))
             }
-            write::Step::Refuse { learned, .. } => {
+            write::Step::Refuse { learned: later_term, .. } => {
                 state.writings.get_mut(write)?.phase = Phase::Over(None);
-                learn(state, by, learned)
+                learn(state, leader_index, later_term)
             }
             write::Step::Append => self.append(state, write),
         }
     }
 
     fn append(&self, state: &mut State, write: usize) -> Option<()> {
-        let writing = state.writings.get_mut(write)?;
-        let (machine, _) = writing.machine(self.bounds.nodes, None)?;
-        let leader = state.nodes.get_mut(writing.by)?;
-        leader.ready = Some(writing.term);
-        let leads = leader.leads;
-        // Each would draw another.
-        let lot = u128::from(writing.term.0) << 64;
+        let write_state = state.writings.get_mut(write)?;
+        let (machine, _) = write_state.machine(self.bounds.nodes, None)?;
+        let leader = state.nodes.get_mut(write_state.by)?;
+        leader.ready = Some(write_state.term);
+        let leader_term = leader.leads;
+        // Real leaders draw distinct random origins; deriving the value from the term keeps the model deterministic.
+        let entropy = u128::from(write_state.term.0) << 64;
         let appended = leader.act(|documents| {
             let document = machine
-                .append(documents, lot, |term| leads == Some(term))
+                .append(documents, entropy, |term| leader_term == Some(term))
                 .ok()?;
             Some((document.stamp(), documents.ancestry(KIND, document.stamp())))
         })?;
         match appended {
-            Some((stamp, ancestry)) => {
-                writing.phase = Phase::Handing(stamp);
-                writing.ancestry = ancestry;
+            Some((revision_id, ancestry)) => {
+                write_state.phase = Phase::Handing(revision_id);
+                write_state.ancestry = ancestry;
             }
             None => {
-                writing.phase = Phase::Over(None);
-                // It has promised another leader, and is to claim above that one.
+                write_state.phase = Phase::Over(None);
+                // The leader has promised a later term to another node, and must claim a higher one to lead again.
                 if leader
                     .leads
                     .is_some_and(|term| term < leader.highest_term())
@@ -211,22 +211,22 @@ impl Fleet {
         Some(())
     }
 
-    fn hand(&self, state: &mut State, write: usize, peer: usize, is_heard: bool) -> Option<()> {
-        let writing = state.writings.get_mut(write)?;
-        let (by, stamp) = (writing.by, writing.stamp()?);
-        let found = state
+    fn hand(&self, state: &mut State, write: usize, peer: usize, is_reply_delivered: bool) -> Option<()> {
+        let write_state = state.writings.get_mut(write)?;
+        let (leader_index, revision_id) = (write_state.by, write_state.stamp()?);
+        let revision = state
             .nodes
-            .get(by)?
-            .look(|documents| documents.stamped(KIND, stamp))?;
-        let document = found.ok()??;
-        let origin = state.nodes.get(by)?.look(Documents::origin)?;
-        let mut push = Push::new(writing.ancestry.clone().into());
+            .get(leader_index)?
+            .look(|documents| documents.stamped(KIND, revision_id))?;
+        let document = revision.ok()??;
+        let origin = state.nodes.get(leader_index)?.look(Documents::origin)?;
+        let mut push = Push::new(write_state.ancestry.clone().into());
         let peer_node = state.nodes.get_mut(peer)?;
         let term = match self.keeps_promises {
-            true => writing.term,
-            false => writing.term.max(peer_node.highest_term()),
+            true => write_state.term,
+            false => write_state.term.max(peer_node.highest_term()),
         };
-        let leader = id(by)?;
+        let leader = id(leader_index)?;
         let stored = peer_node.act(|documents| {
             let leader = answer::Leader {
                 id: &leader,
@@ -235,62 +235,62 @@ impl Fleet {
             };
             answer::store(documents, leader, document, push.ancestry())
         })?;
-        writing.handed.insert(peer);
-        let answer = match stored {
+        write_state.handed.insert(peer);
+        let response = match stored {
             Ok(outcome) => Ok(PushOutcome::from(outcome)),
             Err(Refusal::LaterTerm(later)) => Err(AskError::LaterTerm(later)),
             Err(_) => return None,
         };
-        match push.answered(&answer) {
-            _ if !is_heard => Some(()),
+        match push.answered(&response) {
+            _ if !is_reply_delivered => Some(()),
             Pushed::Stored => {
-                writing.stored.insert(peer);
+                write_state.stored.insert(peer);
                 Some(())
             }
-            Pushed::NotStored { learned } => learn(state, by, learned),
-            // All that there is was sent.
+            Pushed::NotStored { learned: later_term } => learn(state, leader_index, later_term),
+            // A retry is impossible, because the first push already carried the whole ancestry.
             Pushed::Again => None,
         }
     }
 
     fn tell(&self, state: &mut State, write: usize) -> Option<()> {
-        let writing = state.writings.get_mut(write)?;
-        let stamp = writing.stamp()?;
-        let (machine, _) = writing.machine(self.bounds.nodes, None)?;
-        let found = state
+        let write_state = state.writings.get_mut(write)?;
+        let revision_id = write_state.stamp()?;
+        let (machine, _) = write_state.machine(self.bounds.nodes, None)?;
+        let revision = state
             .nodes
-            .get(writing.by)?
-            .look(|documents| documents.stamped(KIND, stamp))?;
-        let stored = writing
+            .get(write_state.by)?
+            .look(|documents| documents.stamped(KIND, revision_id))?;
+        let stored_by = write_state
             .stored
             .iter()
             .map(|peer| id(*peer))
             .collect::<Option<_>>()?;
-        let written = machine.pushed(&found.ok()??, &*writing.view(self.bounds.nodes)?, stored);
-        let leader = state.nodes.get_mut(writing.by)?;
+        let receipt = machine.pushed(&revision.ok()??, &*write_state.view(self.bounds.nodes)?, stored_by);
+        let leader = state.nodes.get_mut(write_state.by)?;
         leader
-            .act(|documents| machine.settle_origin(documents, &written))?
+            .act(|documents| machine.settle_origin(documents, &receipt))?
             .ok()?;
-        writing.phase = Phase::Over(Some(stamp));
-        let before: Vec<Stamp> = state
+        write_state.phase = Phase::Over(Some(revision_id));
+        let committed_before: Vec<Stamp> = state
             .acknowledged
             .iter()
-            .take(writing.begun)
+            .take(write_state.begun)
             .filter(|(_, is_committed)| *is_committed)
-            .map(|(stamp, _)| *stamp)
+            .map(|(revision_id, _)| *revision_id)
             .collect();
-        if written.committed && !before.iter().all(|stamp| writing.ancestry.contains(stamp)) {
+        if receipt.committed && !committed_before.iter().all(|revision_id| write_state.ancestry.contains(revision_id)) {
             state.broken =
                 Some("I4: a committed write does not descend from an earlier committed write");
         }
-        state.acknowledged.push((stamp, written.committed));
+        state.acknowledged.push((revision_id, receipt.committed));
         Some(())
     }
 }
 
-/// A leader that hears of a later term leads no more, until it claims again.
-fn learn(state: &mut State, node: usize, learned: Option<Term>) -> Option<()> {
-    let Some(later) = learned else {
+/// Makes a leader that has learned of a later term step down until its next claim.
+fn learn(state: &mut State, node: usize, later_term: Option<Term>) -> Option<()> {
+    let Some(later) = later_term else {
         return Some(());
     };
     let leader = state.nodes.get_mut(node)?;
@@ -299,17 +299,17 @@ fn learn(state: &mut State, node: usize, learned: Option<Term>) -> Option<()> {
     Some(())
 }
 
-/// A node starts anew. Its writes are nobody's any more; what it has sent may still arrive.
+/// Restarts a node, which abandons its writes. Pushes that it has sent may still arrive.
 fn forget(state: &mut State, node: usize) -> Option<()> {
-    let forgetful = state.nodes.get_mut(node)?;
-    forgetful.leads = None;
-    forgetful.ready = None;
-    let own = state
+    let crashed = state.nodes.get_mut(node)?;
+    crashed.leads = None;
+    crashed.ready = None;
+    let abandoned = state
         .writings
         .iter_mut()
-        .filter(|writing| writing.by == node);
-    for writing in own {
-        writing.phase = Phase::Over(writing.stamp());
+        .filter(|write_state| write_state.by == node);
+    for write_state in abandoned {
+        write_state.phase = Phase::Over(write_state.stamp());
     }
     Some(())
 }

@@ -1,4 +1,4 @@
-//! The smallest fleets that are of interest: all that they can do, or all that they can do in so many steps.
+//! Model-checks fleets of two and three nodes, exhaustively or to a fixed depth.
 
 use hafleet_exhaustive::{Bounds, Fleet, RULES, explore};
 use stateright::{Checker, HasDiscoveries};
@@ -17,16 +17,16 @@ const THREE: Bounds = Bounds {
     crashes: 0,
     successions: 0,
 };
-/// A leader, and two others that take over from it.
+/// One leader and two attempts to take over from it.
 const SUCCESSION: Bounds = Bounds {
     claims: 1,
     successions: 2,
     ..THREE
 };
 
-fn explored(fleet: Fleet, depth: Option<usize>, finish: HasDiscoveries) -> impl Checker<Fleet> {
-    let checker = explore(fleet, depth, finish);
-    println!("{}: {} states", fleet.bounds, checker.unique_state_count());
+fn explored(model: Fleet, depth: Option<usize>, finish: HasDiscoveries) -> impl Checker<Fleet> {
+    let checker = explore(model, depth, finish);
+    println!("{}: {} states", model.bounds, checker.unique_state_count());
     checker
 }
 
@@ -38,56 +38,56 @@ fn good(bounds: Bounds) -> Fleet {
     }
 }
 
-/// The rule that is first seen to be broken.
-fn broken(fleet: Fleet, depth: usize) -> Option<&'static str> {
-    let checker = explored(fleet, Some(depth), HasDiscoveries::AnyFailures);
+/// Returns the first safety property that is violated within `depth` steps.
+fn broken(model: Fleet, depth: usize) -> Option<&'static str> {
+    let checker = explored(model, Some(depth), HasDiscoveries::AnyFailures);
     RULES
         .into_iter()
-        .find(|rule| checker.discovery(rule).is_some())
+        .find(|property| checker.discovery(property).is_some())
 }
 
 #[test]
-fn two_nodes_keep_what_they_acknowledge() {
+fn two_nodes_never_lose_acknowledged_writes() {
     for shares_terms in [false, true] {
-        let fleet = Fleet {
+        let model = Fleet {
             shares_terms,
             ..good(TWO)
         };
-        let checker = explored(fleet, None, HasDiscoveries::All);
-        for rule in RULES {
-            checker.assert_no_discovery(rule);
+        let checker = explored(model, None, HasDiscoveries::All);
+        for property in RULES {
+            checker.assert_no_discovery(property);
         }
-        // There was something to see.
+        // The search must have reached the interesting states.
         checker.assert_any_discovery("two concurrent leaders");
         checker.assert_any_discovery("all writes are committed");
     }
 }
 
 #[test]
-fn three_nodes_keep_what_they_acknowledge_in_ten_steps() {
+fn three_nodes_lose_no_acknowledged_write_in_ten_steps() {
     assert_eq!(broken(good(THREE), 10), None);
-    let fleet = Fleet {
+    let model = Fleet {
         shares_terms: true,
         ..good(THREE)
     };
-    assert_eq!(broken(fleet, 10), None);
+    assert_eq!(broken(model, 10), None);
 }
 
 #[test]
-fn whoever_takes_over_has_its_term_alone_and_loses_nothing() {
+fn succession_elects_one_leader_per_term_and_loses_no_write() {
     assert_eq!(broken(good(SUCCESSION), 8), None);
-    let fleet = Fleet {
+    let model = Fleet {
         keeps_promises: false,
         ..good(SUCCESSION)
     };
-    assert_eq!(broken(fleet, 8), Some(RULES[0]));
+    assert_eq!(broken(model, 8), Some(RULES[0]));
 }
 
 #[test]
-fn that_promises_are_not_kept_is_found() {
-    let fleet = Fleet {
+fn broken_promises_are_detected() {
+    let model = Fleet {
         keeps_promises: false,
         ..good(THREE)
     };
-    assert_eq!(broken(fleet, 12), Some("the fleet converges"));
+    assert_eq!(broken(model, 12), Some("the fleet converges"));
 }

@@ -1,4 +1,4 @@
-//! A fleet in one process.
+//! Starts, stops and observes the nodes of an in-process fleet.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -17,52 +17,46 @@ use tokio::time::Instant;
 
 use crate::network::MemoryNetwork;
 
-/// Every node's port.
 const PORT: u16 = 7440;
-/// How many nodes each node has as seeds, as people configure it.
+/// The number of seeds per node, as in a typical configuration.
 const SEEDS: usize = 3;
-/// How long the tasks of a process that has died may take to end.
+/// How long the tasks of a killed node may take to release its store.
 const RELEASE: Duration = Duration::from_secs(10);
-/// How many nodes are started at once at most: all of them share this machine, on which a larger fleet would be busy with
-/// nothing but greetings.
+/// The largest fleet whose nodes start without a delay. All nodes share one machine, which a larger fleet would
+/// saturate with connection setup.
 const AT_ONCE: usize = 50;
-/// And how far apart those of a larger fleet start.
+/// The delay between node starts in a larger fleet.
 const BETWEEN_STARTS: Duration = Duration::from_millis(25);
-/// How often a condition is looked at.
 const POLL: Duration = Duration::from_millis(10);
 
-/// A running node.
+/// A running node of a [`MemoryFleet`].
 pub struct MemoryNode {
-    /// Its id.
     pub id: NodeId,
-    /// Where it is.
     pub address: SocketAddr,
-    /// Its part in the cluster.
     pub cluster: Cluster,
     serving: JoinHandle<()>,
 }
 
 impl MemoryNode {
-    /// The fleet as it sees it.
     pub fn view(&self) -> Arc<View> {
         Arc::clone(&self.cluster.view().borrow())
     }
 
-    /// Whether it counts on `other`.
+    /// Returns whether this node considers `other` live.
     pub fn counts_on(&self, other: &NodeId) -> bool {
         let view = self.view();
         view.member(other)
             .is_some_and(|member| member.liveness.is_live())
     }
 
-    /// The newest revision of the spec that it has stored.
+    /// Returns the ID of the newest spec that this node has stored.
     pub fn spec(&self) -> Option<Stamp> {
         let spec = self.cluster.document(DocumentKind::Spec).borrow().clone();
         spec.map(|spec| spec.stamp())
     }
 }
 
-/// Nodes of one fleet, numbered from 1, some of them running.
+/// A fleet whose nodes are numbered from 1 and can be stopped and restarted individually.
 pub struct MemoryFleet {
     network: MemoryNetwork,
     directory: TempDir,
@@ -72,11 +66,11 @@ pub struct MemoryFleet {
 }
 
 impl MemoryFleet {
-    /// Starts `size` nodes, whose stores are in memory where the machine has a file system there.
+    /// Starts `size` nodes. Their stores are in `/dev/shm` if it exists.
     pub async fn start(size: usize, timing: Timing) -> Self {
-        let in_memory = Path::new("/dev/shm");
-        let directory = if in_memory.is_dir() {
-            tempfile::tempdir_in(in_memory)
+        let shm = Path::new("/dev/shm");
+        let directory = if shm.is_dir() {
+            tempfile::tempdir_in(shm)
         } else {
             tempfile::tempdir()
         };
@@ -96,10 +90,10 @@ impl MemoryFleet {
         fleet
     }
 
-    /// Starts node `number`, with what it had stored if it ran before.
+    /// Starts node `number`, reusing its store if it has run before.
     pub async fn start_node(&mut self, number: usize) {
         let (id, address) = (id(number), address(number));
-        // What a lost machine still holds open.
+        // Close the connections that a lost machine at this address still holds.
         self.network.kill(address);
         let name = FleetName::new("shop").expect("invalid fleet name");
         let identity = Identity::node(name.clone(), id.clone());
@@ -120,36 +114,35 @@ impl MemoryFleet {
         let (cluster, peers) = Cluster::start_on(config, store, port)
             .await
             .expect("failed to start the node");
-        let serving = tokio::spawn(async move {
+        let server_task = tokio::spawn(async move {
             let server = tonic::transport::Server::builder().add_service(peers);
-            // It ends with the port.
+            // The server stops when the port is closed.
             let _ = server.serve_with_incoming(incoming).await;
         });
         let node = MemoryNode {
             id,
             address,
             cluster,
-            serving,
+            serving: server_task,
         };
         self.running.insert(number, node);
     }
 
-    /// The network, for faults.
     pub fn network(&self) -> &MemoryNetwork {
         &self.network
     }
 
-    /// The running nodes.
+    /// Returns the running nodes.
     pub fn nodes(&self) -> impl Iterator<Item = &MemoryNode> {
         self.running.values()
     }
 
-    /// Node `number`, which must run.
+    /// Returns node `number`, and panics if it is not running.
     pub fn node(&self, number: usize) -> &MemoryNode {
         self.running.get(&number).expect("node is not running")
     }
 
-    /// The process of node `number` dies.
+    /// Kills the process of node `number`. Its peers see their connections reset.
     pub fn kill(&mut self, number: usize) -> NodeId {
         let node = self.running.remove(&number).expect("node is not running");
         self.network.kill(node.address);
@@ -157,7 +150,7 @@ impl MemoryFleet {
         node.id
     }
 
-    /// The machine of node `number` is gone: nobody hears that its process is.
+    /// Simulates the loss of the machine of node `number`. Its peers get no resets, only timeouts.
     pub fn lose(&mut self, number: usize) -> NodeId {
         let node = self.running.remove(&number).expect("node is not running");
         self.network.cut_off(&[node.address], usize::MAX);
@@ -165,7 +158,6 @@ impl MemoryFleet {
         node.id
     }
 
-    /// All processes die.
     pub fn end(&mut self) {
         let numbers: Vec<_> = self.running.keys().copied().collect();
         for number in numbers {
@@ -173,50 +165,50 @@ impl MemoryFleet {
         }
     }
 
-    /// The number of the node that all running nodes say leads, and which agrees; none while that is open.
+    /// Returns the leader's number if all running nodes, including the leader, agree on the leader and the term.
     pub fn leader(&self) -> Option<usize> {
-        let mut standings = self.nodes().map(|node| node.view().leadership.clone());
-        let first = standings.next()?;
+        let mut statuses = self.nodes().map(|node| node.view().leadership.clone());
+        let first = statuses.next()?;
         let is_agreed =
-            standings.all(|other| other.leader == first.leader && other.term == first.term);
+            statuses.all(|other| other.leader == first.leader && other.term == first.term);
         let leader = first.leader.filter(|_| is_agreed)?;
         let (number, node) = self.running.iter().find(|(_, node)| node.id == leader)?;
         matches!(node.view().leadership.role, Role::Leader(_)).then_some(*number)
     }
 
-    /// Waits until all running nodes count on each other and agree who leads; returns the leader's number.
+    /// Waits until all running nodes consider each other live and agree on the leader, and returns the leader's number.
     ///
     /// # Panics
-    /// When that takes longer than `limit`.
-    pub async fn until_whole(&self, limit: Duration) -> usize {
+    /// If that takes longer than `timeout`.
+    pub async fn until_whole(&self, timeout: Duration) -> usize {
         let count = self.running.len();
-        until("the fleet has converged", limit, || {
-            let is_whole = self.nodes().all(|node| {
+        until("the fleet has converged", timeout, || {
+            let is_connected = self.nodes().all(|node| {
                 node.view().live_count() == count && node.view().unmet_seeds.is_empty()
             });
-            is_whole.then(|| self.leader()).flatten()
+            is_connected.then(|| self.leader()).flatten()
         })
         .await
     }
 
-    /// Waits until no running node counts on `id`; returns how long that took.
+    /// Waits until no running node considers `id` live, and returns the elapsed time.
     ///
     /// # Panics
-    /// When that takes longer than `limit`.
-    pub async fn until_noticed(&self, id: &NodeId, limit: Duration) -> Duration {
-        let begun = Instant::now();
-        until("all nodes have detected the failure", limit, || {
-            let is_noticed = !self.nodes().any(|node| node.counts_on(id));
-            is_noticed.then_some(())
+    /// If that takes longer than `timeout`.
+    pub async fn until_noticed(&self, id: &NodeId, timeout: Duration) -> Duration {
+        let started_at = Instant::now();
+        until("all nodes have detected the failure", timeout, || {
+            let is_detected = !self.nodes().any(|node| node.counts_on(id));
+            is_detected.then_some(())
         })
         .await;
-        begun.elapsed()
+        started_at.elapsed()
     }
 
-    /// Has the leader write a spec.
+    /// Writes a spec through node `leader`.
     ///
     /// # Errors
-    /// Why it was refused, in words.
+    /// Returns the error message if the write is rejected.
     pub async fn write(&self, leader: usize, body: &str) -> Result<Written, String> {
         let request = WriteRequest {
             kind: DocumentKind::Spec,
@@ -227,34 +219,34 @@ impl MemoryFleet {
             force: false,
             texts: Texts::default(),
         };
-        let written = self.node(leader).cluster.write(request).await;
-        written.map_err(|error| error.to_string())
+        let result = self.node(leader).cluster.write(request).await;
+        result.map_err(|error| error.to_string())
     }
 
-    /// Waits until all running nodes have stored `stamp`.
+    /// Waits until `revision_id` is the newest spec on all running nodes.
     ///
     /// # Panics
-    /// When that takes longer than `limit`.
-    pub async fn until_stored(&self, stamp: Stamp, limit: Duration) {
-        until("all nodes have stored the revision", limit, || {
-            let is_stored = self.nodes().all(|node| node.spec() == Some(stamp));
+    /// If that takes longer than `timeout`.
+    pub async fn until_stored(&self, revision_id: Stamp, timeout: Duration) {
+        until("all nodes have stored the revision", timeout, || {
+            let is_stored = self.nodes().all(|node| node.spec() == Some(revision_id));
             is_stored.then_some(())
         })
         .await;
     }
 }
 
-/// Asks `probe` again and again until it gives a value.
+/// Polls `probe` until it returns a value.
 ///
 /// # Panics
-/// When it has not within `limit`.
-pub async fn until<T>(what: &str, limit: Duration, mut probe: impl FnMut() -> Option<T>) -> T {
-    let begun = Instant::now();
+/// If that takes longer than `timeout`.
+pub async fn until<T>(condition: &str, timeout: Duration, mut probe: impl FnMut() -> Option<T>) -> T {
+    let started_at = Instant::now();
     loop {
         if let Some(value) = probe() {
             return value;
         }
-        assert!(begun.elapsed() < limit, "timed out after {limit:?} waiting until {what}");
+        assert!(started_at.elapsed() < timeout, "timed out after {timeout:?} waiting until {condition}");
         tokio::time::sleep(POLL).await;
     }
 }

@@ -1,11 +1,11 @@
-//! Fleets in one process: the cluster of real agents, over a network of memory.
+//! Runs a whole fleet in one process, over an in-memory network, for tests and benchmarks.
 //!
-//! Everything above the wire is what agents run: gossip, elections, documents, stores, gRPC. Only TCP and TLS are missing,
-//! so that hundreds of nodes fit into one process, and any of them can die or be cut off at a moment that the test picks.
+//! Everything above the transport is production code: gossip, elections, documents, stores and gRPC. Only TCP and TLS
+//! are replaced, so hundreds of nodes fit into one process, and a test can kill or partition any of them at a chosen
+//! moment.
 //!
-//! - [`network`]: addresses, connections between them, and the faults.
-//! - [`stream`]: one end of a connection.
-//! - [`fleet`]: nodes on it.
+//! - [`MemoryFleet`] starts and stops nodes and waits for them to converge.
+//! - [`MemoryNetwork`] connects the nodes and injects faults.
 
 #![allow(
     clippy::expect_used,

@@ -1,4 +1,4 @@
-//! Addresses in memory, the connections between them, and the faults.
+//! An in-memory network with process crashes and partitions.
 
 use std::collections::HashMap;
 use std::io;
@@ -22,7 +22,7 @@ use tower::service_fn;
 
 use crate::stream::MemoryStream;
 
-/// A network of one process. Cheap to clone.
+/// The network that connects the nodes of one process. Clones are cheap and share their state.
 #[derive(Debug, Clone, Default)]
 pub struct MemoryNetwork {
     shared: Arc<Shared>,
@@ -31,11 +31,12 @@ pub struct MemoryNetwork {
 #[derive(Debug, Default)]
 struct Shared {
     places: Mutex<HashMap<SocketAddr, Arc<Place>>>,
-    /// Ends of connections that were closed while their path was cut.
+    /// Streams that were dropped during a partition. They stay open until it heals, so that their peers do not see the
+    /// close.
     limbo: Mutex<Vec<DuplexStream>>,
 }
 
-/// One process at one address.
+/// The process that listens at one address.
 #[derive(Debug)]
 struct Place {
     identity: Identity,
@@ -43,12 +44,12 @@ struct Place {
     incoming: mpsc::UnboundedSender<MemoryStream>,
     /// Cancelled when the process dies.
     life: CancellationToken,
-    /// Between places of different sides nothing comes through.
+    /// Hosts can communicate only if they are on the same side.
     side: AtomicUsize,
     sent: AtomicU64,
 }
 
-/// The way from one process to another.
+/// One direction of a connection between two hosts.
 #[derive(Debug)]
 pub(crate) struct Path {
     from: Arc<Place>,
@@ -66,7 +67,7 @@ impl Path {
     }
 
     pub(crate) fn is_cut(&self) -> bool {
-        let side = |place: &Place| place.side.load(Ordering::Relaxed);
+        let side = |host: &Place| host.side.load(Ordering::Relaxed);
         side(&self.from) != side(&self.to)
     }
 
@@ -85,17 +86,17 @@ impl Path {
         self.from.sent.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    pub(crate) fn keep_in_limbo(&self, end: DuplexStream) {
-        lock(&self.shared.limbo).push(end);
+    pub(crate) fn keep_in_limbo(&self, stream: DuplexStream) {
+        lock(&self.shared.limbo).push(stream);
     }
 }
 
 impl MemoryNetwork {
-    /// Gives `address` to a process that is `identity`: its way out, and what comes in. Whatever had the address before is
-    /// there no longer.
+    /// Binds `address` to a process with `identity`, replacing any earlier binding. Returns the process's outbound port
+    /// and its incoming connections.
     pub fn listen(&self, identity: Identity, address: SocketAddr) -> (Arc<MemoryPort>, Incoming) {
         let (incoming, streams) = mpsc::unbounded_channel();
-        let place = Arc::new(Place {
+        let host = Arc::new(Place {
             identity,
             address,
             incoming,
@@ -103,51 +104,50 @@ impl MemoryNetwork {
             side: AtomicUsize::new(0),
             sent: AtomicU64::new(0),
         });
-        lock(&self.shared.places).insert(address, Arc::clone(&place));
+        lock(&self.shared.places).insert(address, Arc::clone(&host));
         let port = MemoryPort {
-            place,
+            place: host,
             shared: Arc::clone(&self.shared),
         };
         (Arc::new(port), Incoming { streams })
     }
 
-    /// The process at `address` dies: its connections break, and further ones are refused.
+    /// Kills the process at `address`: its connections are reset, and new ones are refused.
     pub fn kill(&self, address: SocketAddr) {
-        if let Some(place) = lock(&self.shared.places).remove(&address) {
-            place.life.cancel();
+        if let Some(host) = lock(&self.shared.places).remove(&address) {
+            host.life.cancel();
         }
     }
 
-    /// Nothing comes through any more between `addresses` and all others, whatever sides there were before. Among
-    /// themselves they are connected if they are of one `side`, which is not 0.
+    /// Moves `addresses` to `side` of a partition, which separates them from the hosts on all other sides. Hosts start
+    /// on side 0.
     pub fn cut_off(&self, addresses: &[SocketAddr], side: usize) {
-        let places = lock(&self.shared.places);
-        for place in addresses.iter().filter_map(|address| places.get(address)) {
-            place.side.store(side, Ordering::Relaxed);
+        let hosts = lock(&self.shared.places);
+        for host in addresses.iter().filter_map(|address| hosts.get(address)) {
+            host.side.store(side, Ordering::Relaxed);
         }
     }
 
-    /// Everything comes through again. Connections that have lost something break, as they do when a host answers that it
-    /// does not know of them.
+    /// Heals all partitions. Connections that have lost data break, as if the peer had sent a TCP reset.
     pub fn heal(&self) {
-        for place in lock(&self.shared.places).values() {
-            place.side.store(0, Ordering::Relaxed);
+        for host in lock(&self.shared.places).values() {
+            host.side.store(0, Ordering::Relaxed);
         }
-        let limbo = std::mem::take(&mut *lock(&self.shared.limbo));
-        drop(limbo);
+        let deferred = std::mem::take(&mut *lock(&self.shared.limbo));
+        drop(deferred);
     }
 
-    /// How many bytes all processes that are there have sent.
+    /// Returns the total number of bytes sent by the processes that are still on the network.
     pub fn sent(&self) -> u64 {
-        let places = lock(&self.shared.places);
-        let sent = places
+        let hosts = lock(&self.shared.places);
+        let sent = hosts
             .values()
-            .map(|place| place.sent.load(Ordering::Relaxed));
+            .map(|host| host.sent.load(Ordering::Relaxed));
         sent.sum()
     }
 }
 
-/// A process's way out.
+/// The [`Network`] through which one process opens connections.
 #[derive(Debug)]
 pub struct MemoryPort {
     place: Arc<Place>,
@@ -157,13 +157,13 @@ pub struct MemoryPort {
 impl MemoryPort {
     async fn dial(&self, to: SocketAddr) -> Result<(MemoryStream, Identity), ConnectError> {
         let target = to.to_string();
-        let place = lock(&self.shared.places).get(&to).cloned();
-        let Some(place) = place else {
+        let host = lock(&self.shared.places).get(&to).cloned();
+        let Some(host) = host else {
             return Err(ConnectError::Refused { target });
         };
         let path = Path {
             from: Arc::clone(&self.place),
-            to: Arc::clone(&place),
+            to: Arc::clone(&host),
             shared: Arc::clone(&self.shared),
         };
         if path.is_cut() {
@@ -174,13 +174,13 @@ impl MemoryPort {
             identity: self.place.identity.clone(),
             remote: self.place.address,
             addresses: Vec::new(),
-            // Nobody looks at it: there is no TLS.
+            // There is no TLS, so the certificate is never read.
             certificate: Arc::new(Vec::new().into()),
             via: None,
         };
-        let (near, far) = MemoryStream::pair(path, &caller);
-        match place.incoming.send(far) {
-            Ok(()) => Ok((near, place.identity.clone())),
+        let (client, server) = MemoryStream::pair(path, &caller);
+        match host.incoming.send(server) {
+            Ok(()) => Ok((client, host.identity.clone())),
             Err(_) => Err(ConnectError::Refused { target }),
         }
     }

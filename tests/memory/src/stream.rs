@@ -1,4 +1,4 @@
-//! One end of a connection in memory.
+//! The byte stream of an in-memory connection.
 
 use std::io;
 use std::pin::Pin;
@@ -11,34 +11,34 @@ use tonic::transport::server::Connected;
 
 use crate::network::Path;
 
-/// How many bytes may be under way in each direction.
+/// The maximum number of bytes in flight in each direction.
 const BUFFER: usize = 64 * 1024;
 
-/// One end of a connection. What is written while the path is cut is swallowed, and so is all that follows; when the process
-/// at either end dies, reading fails at once.
+/// One end of a connection. A write during a partition is discarded, and so are all later writes. If the process at
+/// either end dies, reads fail immediately.
 pub struct MemoryStream {
-    /// Taken when it is dropped.
+    /// Always `Some` until the stream is dropped.
     inner: Option<DuplexStream>,
     path: Arc<Path>,
-    /// Ends with the process of either end.
+    /// Resolves when the process at either end dies.
     ended: Pin<Box<dyn Future<Output = ()> + Send>>,
     caller: Caller,
     has_lost_bytes: bool,
 }
 
 impl MemoryStream {
-    /// Both ends of a connection along `path`, on which `caller` is known to the other: near, then far.
+    /// Returns the client and server ends of a connection along `path`. The server sees the client as `caller`.
     pub(crate) fn pair(path: Path, caller: &Caller) -> (Self, Self) {
-        let (near, far) = tokio::io::duplex(BUFFER);
-        let back = Arc::new(path.reversed());
-        let end = |inner, path: Arc<Path>| Self {
+        let (client, server) = tokio::io::duplex(BUFFER);
+        let reverse_path = Arc::new(path.reversed());
+        let new_stream = |inner, path: Arc<Path>| Self {
             inner: Some(inner),
             ended: Box::pin(path.ended()),
             path,
             caller: caller.clone(),
             has_lost_bytes: false,
         };
-        (end(near, Arc::new(path)), end(far, back))
+        (new_stream(client, Arc::new(path)), new_stream(server, reverse_path))
     }
 
     fn inner(&mut self) -> io::Result<Pin<&mut DuplexStream>> {
@@ -52,7 +52,7 @@ impl Drop for MemoryStream {
         let Some(inner) = self.inner.take() else {
             return;
         };
-        // The other end does not hear of the end of a connection whose path is cut.
+        // The close must not reach the other end across a partition.
         if self.has_lost_bytes || self.path.is_cut() {
             self.path.keep_in_limbo(inner);
         }

@@ -1,5 +1,4 @@
-//! A fleet of 30 nodes in one process: everyone has what was written and notices who is gone, a partition ends with one
-//! leader, and nothing of a fleet is left running.
+//! Tests replication, failure detection, partition recovery and task cleanup in a 30-node in-process fleet.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "test code")]
 
@@ -14,23 +13,24 @@ use hafleet_model::NodeId;
 use tokio::runtime::{Builder, Handle};
 
 const SIZE: usize = 30;
-/// Nothing may take longer, on a machine that is busy with other tests.
+/// Generous, because other tests may be loading the machine.
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// The ids of those that `fleet`'s nodes say lead.
+/// Returns the distinct leaders that the nodes report.
 fn leaders(fleet: &MemoryFleet) -> BTreeSet<Option<NodeId>> {
-    let named = fleet
+    let reported = fleet
         .nodes()
         .map(|node| node.view().leadership.leader.clone());
-    named.collect()
+    reported.collect()
 }
 
-/// Has the leader write, which may still change where the fleet has just settled.
+/// Writes a spec and waits until all nodes have stored it. Retries, because the leader may still change just after
+/// convergence.
 async fn write(fleet: &MemoryFleet, body: &str) {
     for _ in 0..10 {
         let leader = fleet.until_whole(LIMIT).await;
-        if let Ok(written) = fleet.write(leader, body).await {
-            fleet.until_stored(written.header.stamp, LIMIT).await;
+        if let Ok(receipt) = fleet.write(leader, body).await {
+            fleet.until_stored(receipt.header.stamp, LIMIT).await;
             return;
         }
     }
@@ -46,24 +46,24 @@ async fn run() {
     fleet.start_node(SIZE).await;
     write(&fleet, "# and this, who was away included\n").await;
 
-    // A third of the fleet is cut off, the leader among it.
+    // Partition a third of the fleet, including the leader.
     let leader = fleet.until_whole(LIMIT).await;
-    let third: Vec<usize> = (1..=SIZE)
+    let minority: Vec<usize> = (1..=SIZE)
         .filter(|number| number % 3 == leader % 3)
         .collect();
-    let addresses: Vec<SocketAddr> = third
+    let addresses: Vec<SocketAddr> = minority
         .iter()
         .map(|number| fleet.node(*number).address)
         .collect();
     let leader = fleet.node(leader).id.clone();
     fleet.network().cut_off(&addresses, 1);
     until("the majority has elected a new leader", LIMIT, || {
-        let others = fleet
+        let majority = fleet
             .nodes()
             .filter(|node| !addresses.contains(&node.address));
-        let mut named = others.map(|node| node.view().leadership.leader.clone());
-        let first = named.next()??;
-        (first != leader && named.all(|other| other.as_ref() == Some(&first))).then_some(())
+        let mut reported = majority.map(|node| node.view().leadership.leader.clone());
+        let first = reported.next()??;
+        (first != leader && reported.all(|other| other.as_ref() == Some(&first))).then_some(())
     })
     .await;
     assert!(leaders(&fleet).contains(&Some(leader)), "the minority should still follow the old leader");
@@ -80,7 +80,7 @@ async fn run() {
 }
 
 #[test]
-fn thirty_nodes_agree_notice_and_heal() {
+fn thirty_nodes_recover_from_crash_and_partition() {
     let runtime = Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
