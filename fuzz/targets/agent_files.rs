@@ -6,7 +6,7 @@
 #![no_main]
 #![allow(
     clippy::disallowed_methods,
-    reason = "tests have directories of their own"
+    reason = "the target writes only to its own temporary directory"
 )]
 
 use std::cell::OnceCell;
@@ -115,7 +115,7 @@ fuzz_target!(|input: &[u8]| -> Corpus {
         return Corpus::Reject;
     };
     PLACE.with(|place| {
-        let place = place.get_or_init(|| tempfile::tempdir().expect("a temporary directory"));
+        let place = place.get_or_init(|| tempfile::tempdir().expect("failed to create a temporary directory"));
         match read(name, content, place.path()) {
             Some(()) => Corpus::Keep,
             None => Corpus::Reject,
@@ -126,7 +126,7 @@ fuzz_target!(|input: &[u8]| -> Corpus {
 /// Reads `content` as the file `name`; none if there is no such file.
 fn read(name: &str, content: &[u8], place: &Path) -> Option<()> {
     let path = place.join("file");
-    let written = || write_for_oneself(&path, content).expect("it can be written");
+    let written = || write_for_oneself(&path, content).expect("failed to write the input");
     match name {
         "agent.toml" => {
             written();
@@ -159,14 +159,14 @@ fn read(name: &str, content: &[u8], place: &Path) -> Option<()> {
         "lb-agent.token" => {
             written();
             if let Err(words) = read_token(&path) {
-                assert!(words.contains("/file: "), "which file? {words}");
+                assert!(words.contains("/file: "), "error does not name the file: {words}");
             }
         }
         ".netrc" => {
             let text = String::from_utf8_lossy(content);
             if let Some((user, password)) = netrc::login(&text, "lb1") {
                 let words: Vec<_> = text.split_whitespace().collect();
-                assert!(words.contains(&user.as_str()), "nobody wrote {user:?}");
+                assert!(words.contains(&user.as_str()), "user {user:?} is not in the input");
                 assert!(password.is_empty() || words.contains(&password.as_str()));
             }
         }
@@ -190,16 +190,16 @@ fn write_for_oneself(path: &Path, content: &[u8]) -> std::io::Result<()> {
 fn notes(path: &Path) {
     let files = files::Files(path.to_owned());
     if let Ok(applied::Restored::Applied(state)) = applied::read_applied(&files) {
-        applied::write_applied(&files, &state).expect("it can be written");
+        applied::write_applied(&files, &state).expect("failed to write the applied state");
         match applied::read_applied(&files) {
             Ok(applied::Restored::Applied(again)) => assert_eq!(again, state),
-            other => panic!("what was written cannot be read: {other:?}"),
+            other => panic!("applied state does not round-trip: {other:?}"),
         }
     }
 }
 
 fn fleet_keys(path: &Path, place: &Path) {
-    let own = NodeKey::load_or_create(&place.join("own.key")).expect("a key");
-    let fleet = FleetName::new("shop").expect("a name");
+    let own = NodeKey::load_or_create(&place.join("own.key")).expect("failed to create the node key");
+    let fleet = FleetName::new("shop").expect("invalid fleet name");
     let _ = Keyring::open(own, fleet, path.to_owned());
 }

@@ -78,7 +78,7 @@ fuzz_target!(|input: &[u8]| -> Corpus {
 impl Stage {
     fn new() -> Self {
         let runtime = Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.expect("a runtime");
+        let runtime = runtime.expect("failed to build the runtime");
         let gate = gate();
         let old_callers = runtime.block_on(serve_old_callers(gate.clone()));
         let services = Routes::new(hafleet_api::server(silent::Silent))
@@ -100,14 +100,14 @@ impl Stage {
             "{status:?}"
         );
         if status.code() == Code::Ok && !body.is_empty() {
-            assert!(body.len() >= 5, "an answer is no message");
+            assert!(body.len() >= 5, "response is shorter than a gRPC frame header");
         }
         let _ = failure::findings(&status);
     }
 
     /// Calls as a node that hands on what a person is said to have asked.
     async fn hand_on(&self, certificate: &[u8]) {
-        let node = Principal::Node(NodeId::new("lb2").expect("a name"));
+        let node = Principal::Node(NodeId::new("lb2").expect("invalid node ID"));
         let mut request = request("/hafleet.v1.Admin/GetStatus", b"", caller(node));
         let Ok(shown) = http::HeaderValue::from_bytes(certificate) else {
             return;
@@ -117,7 +117,7 @@ impl Stage {
         assert_ne!(
             status.code(),
             Code::Ok,
-            "nobody was vouched for, and was let in"
+            "a forwarded call with a forged certificate was accepted"
         );
     }
 
@@ -125,7 +125,7 @@ impl Stage {
         let response = self.services.clone().call(request).await;
         let Ok(response) = response;
         let head = Status::from_header_map(response.headers());
-        let body = response.into_body().collect().await.expect("a body");
+        let body = response.into_body().collect().await.expect("failed to read the response body");
         let trailers = body.trailers().and_then(Status::from_header_map);
         let status = head
             .or(trailers)
@@ -135,19 +135,19 @@ impl Stage {
 
     /// Sends `bytes` on a connection of its own, and reads what comes until it ends.
     async fn old_call(&self, bytes: &[u8]) -> Corpus {
-        let socket = TcpSocket::new_v4().expect("a socket");
+        let socket = TcpSocket::new_v4().expect("failed to create a socket");
         // Thousands of connections a second: none is to be remembered.
-        socket.set_zero_linger().expect("it can be set");
-        let mut stream = socket.connect(self.old_callers).await.expect("it listens");
+        socket.set_zero_linger().expect("failed to set SO_LINGER");
+        let mut stream = socket.connect(self.old_callers).await.expect("failed to connect");
         let mut answer = Vec::new();
         if stream.write_all(bytes).await.is_ok() && stream.shutdown().await.is_ok() {
             let read = stream.read_to_end(&mut answer);
             let read = tokio::time::timeout(Duration::from_secs(5), read).await;
-            assert!(read.is_ok(), "a connection that was ended is held open");
+            assert!(read.is_ok(), "the server kept a half-closed connection open");
         }
         assert!(
             answer.is_empty() || answer.starts_with(b"HTTP/1."),
-            "an answer in no form: {}",
+            "response is not HTTP: {}",
             String::from_utf8_lossy(&answer)
         );
         Corpus::Keep
@@ -161,7 +161,7 @@ fn answer(name: &str, bytes: &[u8]) -> bool {
         "NodePart" => {
             if let Some(part) = read::<v1::NodePart, Part>(bytes) {
                 let again = v1::NodePart::from(part.clone());
-                let again = Part::try_from(again).expect("what was read can be sent");
+                let again = Part::try_from(again).expect("NodePart does not round-trip");
                 assert_eq!(again.message, part.message);
             }
         }
@@ -194,7 +194,7 @@ where
 }
 
 fn person() -> Principal {
-    let name = PersonName::new("ada").expect("a name");
+    let name = PersonName::new("ada").expect("invalid user name");
     Principal::Person {
         name,
         role: Role::Admin,
@@ -204,7 +204,7 @@ fn person() -> Principal {
 fn caller(principal: Principal) -> Caller {
     Caller {
         identity: Identity {
-            fleet: FleetName::new("shop").expect("a name"),
+            fleet: FleetName::new("shop").expect("invalid fleet name"),
             principal,
         },
         remote: ([127, 0, 0, 1], 1).into(),
@@ -215,43 +215,43 @@ fn caller(principal: Principal) -> Caller {
 }
 
 fn request(path: &str, message: &[u8], caller: Caller) -> http::Request<Body> {
-    let length = u32::try_from(message.len()).expect("inputs are short");
+    let length = u32::try_from(message.len()).expect("input is too long");
     let framed = [&[0], length.to_be_bytes().as_slice(), message].concat();
     http::Request::post(path)
         .header("content-type", "application/grpc")
         .extension(caller)
         .body(Body::new(Full::from(framed)))
-        .expect("a request")
+        .expect("invalid request")
 }
 
 /// A gate that believes an authority of which nobody else has heard.
 fn gate() -> Gate {
-    let authority = Authority::create(FleetName::new("shop").expect("a name")).expect("keys");
-    let node = IssueRequest::new(Principal::Node(NodeId::new("lb1").expect("a name")));
+    let authority = Authority::create(FleetName::new("shop").expect("invalid fleet name")).expect("failed to create the root CA");
+    let node = IssueRequest::new(Principal::Node(NodeId::new("lb1").expect("invalid node ID")));
     let now = SystemTime::now();
-    let issued = authority.issue_at(&node, now).expect("a certificate");
+    let issued = authority.issue_at(&node, now).expect("failed to issue a certificate");
     let pem = [
         authority.certificate_pem().as_bytes(),
         issued.certificate_pem.as_bytes(),
         issued.key_pem.as_bytes(),
     ];
     let files = IdentityFiles::from_directory("/nowhere".as_ref());
-    let credentials = Credentials::from_pem(pem, &files, now).expect("credentials");
+    let credentials = Credentials::from_pem(pem, &files, now).expect("invalid credentials");
     Gate::new(Arc::new(credentials), silent::shared())
 }
 
 /// Listens for callers of lb-agent, who are taken for this node; where.
 async fn serve_old_callers(gate: Gate) -> SocketAddr {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let address = listener.local_addr().expect("an address");
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("failed to bind");
+    let address = listener.local_addr().expect("no local address");
     let limits = ConnectionLimits {
         handshakes_per_second: NonZeroU32::MAX,
         ..ConnectionLimits::default()
     };
     let settings = r#"{"default_backend": "app", "scope": "node"}"#;
-    let settings = serde_json::from_str(settings).expect("settings");
+    let settings = serde_json::from_str(settings).expect("invalid settings");
     let root = Some(Arc::new(|_: &TcpStream| Some(0_u32)) as WhichUser);
-    let visitors = Visitors::listen(listener, None, limits, root).expect("a listener");
+    let visitors = Visitors::listen(listener, None, limits, root).expect("failed to listen");
     let stop = CancellationToken::new();
     tokio::spawn(lb_agent::serve(
         visitors,

@@ -24,7 +24,7 @@ fuzz_target!(|bytes: &[u8]| {
         return;
     };
     if let Ok(bundle) = Bundle::read([text]) {
-        let again = Bundle::read([bundle.pem().expose()]).expect("what is in order stays so");
+        let again = Bundle::read([bundle.pem().expose()]).expect("bundle does not round-trip");
         assert_eq!(again.pem(), bundle.pem());
     }
     let _ = certificate::describe(text);
@@ -40,54 +40,54 @@ struct Ours {
 
 impl Ours {
     fn new() -> Self {
-        let fleet = FleetName::new("shop").expect("a name");
-        let authority = Authority::create(fleet.clone()).expect("keys");
+        let fleet = FleetName::new("shop").expect("invalid fleet name");
+        let authority = Authority::create(fleet.clone()).expect("failed to create the root CA");
         let lasting = Duration::from_secs(3600);
-        let node = NodeId::new("lb1").expect("a name");
+        let node = NodeId::new("lb1").expect("invalid node ID");
         let issued = authority.make_issuer(&node, lasting, None, SystemTime::now());
-        let place = tempfile::tempdir().expect("a temporary directory");
-        let saved = issued.expect("an issuer").save_issuer(place.path());
-        saved.expect("it is written");
+        let place = tempfile::tempdir().expect("failed to create a temporary directory");
+        let saved = issued.expect("failed to issue the intermediate CA").save_issuer(place.path());
+        saved.expect("failed to save the intermediate CA");
         let file = |name: &str| place.path().join(Path::new(name));
         let issuer = Issuer::load(&fleet, &file("issuer.pem"), &file("issuer-key.pem"));
         Self {
             authority,
-            issuer: issuer.expect("what was written"),
+            issuer: issuer.expect("failed to load the intermediate CA"),
         }
     }
 
     fn lists(&self, list: &[u8]) {
         assert!(
             self.authority.examine(list).is_err(),
-            "nobody has signed it"
+            "the root CA accepted a revocation list that it did not sign"
         );
         assert!(
             RevocationList::verified(list, &[]).is_err(),
-            "nobody can have signed it"
+            "a revocation list was verified without any CA"
         );
     }
 
     /// A certificate says what the issuer was told, and nothing of what the request says but its key.
     fn requests(&self, request: &[u8]) {
-        let node = NodeId::new("lb7").expect("a name");
+        let node = NodeId::new("lb7").expect("invalid node ID");
         let address = [192, 0, 2, 7].into();
         let wanted = IssueRequest::node(node.clone(), vec![address]);
         let Ok(pem) = self.issuer.certify(request, &wanted, SystemTime::now()) else {
             return;
         };
-        let facts = certificate::describe(&pem).expect("a certificate of ours");
+        let facts = certificate::describe(&pem).expect("failed to parse the issued certificate");
         assert_eq!(
             facts.identity.as_ref().and_then(Identity::node_id),
             Some(&node)
         );
         assert_eq!(facts.addresses, [address]);
-        assert!(!facts.is_authority, "a request made an authority");
+        assert!(!facts.is_authority, "a CSR produced a CA certificate");
     }
 }
 
 fn sealed(text: &str) {
     if let Ok(sealed) = SealedText::parse(text) {
-        let again = SealedText::parse(&sealed.body()).expect("it reads back");
+        let again = SealedText::parse(&sealed.body()).expect("sealed text does not round-trip");
         assert_eq!(again, sealed);
     }
     let _ = (text.parse::<Recipient>(), text.parse::<SealedKey>());
@@ -102,7 +102,7 @@ fn words(text: &str) {
         assert_eq!(again.as_ref(), Ok(&token));
     }
     if let Ok(identity) = Identity::from_uri(text) {
-        assert_eq!(identity.to_uri(), text, "two texts for one identity");
+        assert_eq!(identity.to_uri(), text, "identity URI is not canonical");
     }
     if let Ok(serial) = text.parse::<Serial>() {
         let again = serial.to_string().parse::<Serial>();

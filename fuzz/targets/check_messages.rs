@@ -37,7 +37,7 @@ fuzz_target!(|text: &str| {
         let found = message::findings(text, Path::new("/c.cfg"), rendered);
         assert!(
             found.len() <= text.lines().count(),
-            "more messages than lines"
+            "more diagnostics than input lines"
         );
     }
 });
@@ -45,14 +45,14 @@ fuzz_target!(|text: &str| {
 fn all_rendered() -> Vec<Rendered> {
     let node = NodeContext {
         fleet: "shop".into(),
-        id: NodeId::new("lb1").expect("a name"),
-        address: "127.0.0.1".parse().expect("an address"),
+        id: NodeId::new("lb1").expect("invalid node ID"),
+        address: "127.0.0.1".parse().expect("invalid address"),
         zone: None,
         certificate_dir: "/certs".into(),
     };
     let rendered = |text: &&str| {
-        let loaded = load(text).expect("a valid spec");
-        hafleet_haproxy::render(&loaded.spec, &node, &Sandbox::none()).expect("it can be rendered")
+        let loaded = load(text).expect("invalid spec");
+        hafleet_haproxy::render(&loaded.spec, &node, &Sandbox::none()).expect("failed to render the spec")
     };
     SPECS.iter().map(rendered).collect()
 }

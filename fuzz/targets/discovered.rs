@@ -67,7 +67,7 @@ impl services::Certificates for Fleet {
 fuzz_target!(|bytes: &[u8]| {
     if let Ok(found) = listed::parse(bytes) {
         let ids: BTreeSet<_> = found.iter().map(|found| &found.id).collect();
-        assert_eq!(ids.len(), found.len(), "two servers of one name");
+        assert_eq!(ids.len(), found.len(), "duplicate server ID");
     }
     container(bytes);
     name_server(bytes);
@@ -91,7 +91,7 @@ fuzz_target!(|bytes: &[u8]| {
     assert_eq!(
         names.len(),
         read.services.len(),
-        "two services of one name: {read:?}"
+        "duplicate service name: {read:?}"
     );
 });
 
@@ -103,7 +103,7 @@ fn container(bytes: &[u8]) {
     if let Some(Ok(found)) = container::read(inspected) {
         assert!(
             !found.addresses.is_empty(),
-            "nobody can reach it: {found:?}"
+            "server has no address: {found:?}"
         );
         assert!(found.port != Some(0), "{found:?}");
         assert!(
@@ -139,7 +139,7 @@ fn name_server(bytes: &[u8]) {
         _ => None,
     });
     let chosen = srv::chosen(services.clone());
-    assert!(chosen.len() <= services.count(), "more than were said");
+    assert!(chosen.len() <= services.count(), "more targets than SRV records");
     for service in chosen {
         let weight = service.weight.unwrap_or(1);
         assert!((1..=Server::MAX_WEIGHT).contains(&weight), "{service:?}");

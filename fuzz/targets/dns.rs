@@ -44,13 +44,13 @@ mod rfc2136 {
         }
         let sets = transfer.sets();
         let keys: BTreeSet<_> = sets.iter().map(|set| &set.key).collect();
-        assert_eq!(keys.len(), sets.len(), "two sets of one name and type");
+        assert_eq!(keys.len(), sets.len(), "duplicate record set");
         for set in &sets {
             assert_eq!(set.key.name, normal(&set.key.name));
             let RecordData::Values { values, .. } = &set.data else {
-                panic!("a transfer has no alias: {set:?}");
+                panic!("alias record in a zone transfer: {set:?}");
             };
-            assert!(!values.is_empty(), "a set of nothing: {set:?}");
+            assert!(!values.is_empty(), "empty record set: {set:?}");
         }
     }
 }

@@ -13,25 +13,25 @@ use libfuzzer_sys::fuzz_target;
 fuzz_target!(|text: &str| {
     if let Ok(secrets) = Secrets::parse(text) {
         let again = Secrets::parse(&secrets.body());
-        assert_eq!(again.as_ref(), Ok(&secrets), "secrets do not read back");
+        assert_eq!(again.as_ref(), Ok(&secrets), "secrets do not round-trip");
     }
     if let Ok(overrides) = Overrides::parse(text) {
-        let again = Overrides::parse(&overrides.body()).expect("overrides read back");
+        let again = Overrides::parse(&overrides.body()).expect("overrides do not round-trip");
         assert_eq!(again, overrides);
         let _ = overrides.next_expiry();
     }
     if let Ok(endpoints) = Endpoints::parse(text) {
-        let again = Endpoints::parse(&endpoints.body()).expect("endpoints read back");
+        let again = Endpoints::parse(&endpoints.body()).expect("endpoints do not round-trip");
         assert_eq!(again.body(), endpoints.body());
     }
     if let Ok(header) = serde_json::from_str::<Header>(text) {
-        let written = serde_json::to_string(&header).expect("JSON");
-        let again: Header = serde_json::from_str(&written).expect("a header reads back");
+        let written = serde_json::to_string(&header).expect("failed to serialize");
+        let again: Header = serde_json::from_str(&written).expect("header does not round-trip");
         assert_eq!(again, header);
     }
     if let Ok(report) = serde_json::from_str::<NodeReport>(text) {
-        let written = serde_json::to_string(&report).expect("JSON");
-        let again: NodeReport = serde_json::from_str(&written).expect("a report reads back");
+        let written = serde_json::to_string(&report).expect("failed to serialize");
+        let again: NodeReport = serde_json::from_str(&written).expect("report does not round-trip");
         assert_eq!(again, report);
     }
     for word in text.split_whitespace().take(8) {

@@ -18,8 +18,8 @@ mod frame;
 mod limits;
 
 fuzz_target!(|bytes: &[u8]| {
-    let fleet = FleetName::new("shop").expect("a name");
-    let me = NodeId::new("lb1").expect("a name");
+    let fleet = FleetName::new("shop").expect("invalid fleet name");
+    let me = NodeId::new("lb1").expect("invalid node ID");
     let rules = frame::FrameRules::new(fleet, me, 7);
     let _ = rules.check(bytes);
     let Ok(text) = std::str::from_utf8(bytes) else {
@@ -40,7 +40,7 @@ fuzz_target!(|bytes: &[u8]| {
         let again = facts::from_gossip(id, 1, address, values);
         assert!(
             again.is_ok(),
-            "what was read is written so that it is refused: {again:?}"
+            "re-encoded facts were rejected: {again:?}"
         );
     }
 });

@@ -33,7 +33,7 @@ fuzz_target!(|bytes: &[u8]| {
         let _ = wire::ancestry(&request.ancestry);
         if let Ok(document) = wire::document(request.document) {
             let again = wire::document(Some(wire::document_message(&document)));
-            assert_eq!(again.as_ref(), Ok(&document), "it is sent otherwise");
+            assert_eq!(again.as_ref(), Ok(&document), "document does not round-trip");
         }
     }
     if let Ok(reply) = proto::ConflictsReply::decode(bytes) {

@@ -18,7 +18,7 @@ fuzz_target!(|input: &str| -> Corpus {
     let statistics = Statistics::parse(page);
     if let Ok(statistics) = &statistics {
         let again =
-            Statistics::parse(&statistics.to_csv()).expect("a page that was written can be read");
+            Statistics::parse(&statistics.to_csv()).expect("statistics do not round-trip");
         assert_eq!(statistics.rows().count(), again.rows().count());
     }
     let (Ok(statistics), Ok(expression)) = (statistics, Expression::compile(expression)) else {

@@ -44,15 +44,15 @@ fuzz_target!(|input: &[u8]| -> Corpus {
 
 impl Stage {
     fn new() -> Self {
-        let directory = tempfile::tempdir().expect("a temporary directory");
+        let directory = tempfile::tempdir().expect("failed to create a temporary directory");
         let path = directory.path().join("s");
         let runtime = Builder::new_current_thread()
             .enable_all()
             .build()
-            .expect("a runtime");
+            .expect("failed to build the runtime");
         let listener = runtime
             .block_on(async { UnixListener::bind(&path) })
-            .expect("a socket");
+            .expect("failed to bind");
         Self {
             runtime,
             listener,
@@ -87,7 +87,7 @@ impl Stage {
             biased;
             answered = asked => match answered {
                 Some(is_answer) => {
-                    assert!(is_whole || !is_answer, "a reply without its end was taken for an answer");
+                    assert!(is_whole || !is_answer, "an incomplete reply was accepted");
                     Corpus::Keep
                 }
                 None => Corpus::Reject,
@@ -111,5 +111,5 @@ fn client(path: &Path) -> RuntimeSocket {
 }
 
 fn set_weight() -> Command {
-    Command::new(&["set", "server", "app/one", "weight", "1"]).expect("plain words")
+    Command::new(&["set", "server", "app/one", "weight", "1"]).expect("invalid command")
 }

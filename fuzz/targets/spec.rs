@@ -23,7 +23,7 @@ fuzz_target!(|text: &str| {
     let node = NODE.get_or_init(node);
     let first = hafleet_haproxy::render(&loaded.spec, node, &Sandbox::none());
     let again = hafleet_haproxy::render(&loaded.spec.clone(), node, &Sandbox::none());
-    assert_eq!(first, again, "the same spec became something else");
+    assert_eq!(first, again, "rendering is not deterministic");
     let Ok(rendered) = first else {
         return;
     };
@@ -34,9 +34,9 @@ fuzz_target!(|text: &str| {
     );
     assert!(
         rendered.origin(lines + 1).is_none(),
-        "an origin has no line"
+        "an origin exists past the last line"
     );
-    assert!(!rendered.body().contains('\0'), "HAProxy reads no NUL");
+    assert!(!rendered.body().contains('\0'), "the configuration contains a NUL byte");
 });
 
 fn whole(configuration: &str) {
@@ -44,7 +44,7 @@ fn whole(configuration: &str) {
     let Ok(loaded) = load(&text) else {
         return;
     };
-    let held = loaded.spec.haproxy_cfg.expect("it is one of HAProxy's own");
+    let held = loaded.spec.haproxy_cfg.expect("the spec has no haproxy_cfg");
     assert_eq!(
         held.strip_suffix('\n').unwrap_or(&held),
         configuration.strip_suffix('\n').unwrap_or(configuration)
@@ -54,8 +54,8 @@ fn whole(configuration: &str) {
 fn node() -> NodeContext {
     NodeContext {
         fleet: "shop".into(),
-        id: NodeId::new("lb1").expect("a name"),
-        address: "192.0.2.1".parse().expect("an address"),
+        id: NodeId::new("lb1").expect("invalid node ID"),
+        address: "192.0.2.1".parse().expect("invalid address"),
         zone: Some("a".into()),
         certificate_dir: "/certs".into(),
     }

@@ -8,7 +8,7 @@
 #![no_main]
 #![allow(
     clippy::disallowed_methods,
-    reason = "tests have directories of their own"
+    reason = "the target writes only to its own temporary directory"
 )]
 
 use std::collections::BTreeMap;
@@ -37,7 +37,7 @@ fuzz_target!(init: hear_panics(), |input: &[u8]| -> Corpus {
     match input.split_first() {
         Some((b'd' | b'x', damage)) => {
             let is_cut = input.starts_with(b"x");
-            std::fs::write(&path, sample.damaged(damage, is_cut)).expect("a file");
+            std::fs::write(&path, sample.damaged(damage, is_cut)).expect("failed to write the store");
             if let Ok(store) = Store::open(&path) {
                 sample.look(&store);
             }
@@ -49,7 +49,7 @@ fuzz_target!(init: hear_panics(), |input: &[u8]| -> Corpus {
             let Some((table, record)) = text.split_once('\n') else {
                 return Corpus::Reject;
             };
-            std::fs::write(&path, &sample.bytes).expect("a file");
+            std::fs::write(&path, &sample.bytes).expect("failed to write the store");
             if put(&path, table, record).is_none() {
                 return Corpus::Reject;
             }
@@ -83,24 +83,24 @@ fn backtrace_has_no_opening() -> bool {
 
 impl Sample {
     fn new() -> Self {
-        let place = tempfile::tempdir().expect("a temporary directory");
+        let place = tempfile::tempdir().expect("failed to create a temporary directory");
         let path = place.path().join("sample.redb");
         let mut bodies = BTreeMap::new();
         {
-            let store = Store::open(&path).expect("a store");
+            let store = Store::open(&path).expect("failed to open the store");
             let storage: &dyn Storage = &*store;
-            let node = NodeId::new("lb1").expect("a name");
-            storage.begin_generation(&node, 7).expect("it is written");
-            storage.establish().expect("it is written");
+            let node = NodeId::new("lb1").expect("invalid node ID");
+            storage.begin_generation(&node, 7).expect("write failed");
+            storage.establish().expect("write failed");
             let member = KnownMember {
                 report: blank_report(node.clone(), 1, ([192, 0, 2, 1], 7440).into()),
                 last_seen_ms: 7,
             };
             storage
                 .remember_members(&[member], &[])
-                .expect("it is written");
+                .expect("write failed");
             for sequence in 1..=5 {
-                let length = usize::try_from(sequence).expect("it is small");
+                let length = usize::try_from(sequence).expect("sequence is too large");
                 let document = document(sequence, &"# a line\n".repeat(length * 200));
                 bodies.insert(document.stamp(), document.body().to_owned());
                 let change = Change {
@@ -109,7 +109,7 @@ impl Sample {
                 };
                 storage
                     .change(DocumentKind::Spec, &change)
-                    .expect("it is written");
+                    .expect("write failed");
             }
             let lost = document(4, "version: 1 # lost\n");
             bodies.insert(lost.stamp(), lost.body().to_owned());
@@ -119,10 +119,10 @@ impl Sample {
             };
             storage
                 .change(DocumentKind::Spec, &change)
-                .expect("it is written");
-            storage.promise(Term(4), &node).expect("it is written");
+                .expect("write failed");
+            storage.promise(Term(4), &node).expect("write failed");
         }
-        let bytes = std::fs::read(&path).expect("the store");
+        let bytes = std::fs::read(&path).expect("failed to read the store");
         Self {
             place,
             bytes,
@@ -153,7 +153,7 @@ impl Sample {
     fn look(&self, store: &Arc<Store>) {
         let storage: &dyn Storage = &**store;
         if let Ok(term) = storage.highest_term() {
-            assert!(term <= Term(4), "a term that nobody has seen: {term}");
+            assert!(term <= Term(4), "read a term that was never written: {term}");
         }
         for kind in DocumentKind::ALL {
             let Ok(history) = storage.history(kind) else {
@@ -163,7 +163,7 @@ impl Sample {
                 let Ok(Some(body)) = storage.body(kind, record.stamp) else {
                     continue;
                 };
-                assert_eq!(Some(&body), self.bodies.get(&record.stamp), "another body");
+                assert_eq!(Some(&body), self.bodies.get(&record.stamp), "body differs");
             }
         }
         look_at_all(store);
@@ -185,7 +185,7 @@ fn document(sequence: u64, body: &str) -> Document {
         origin: None,
         kept: Vec::new(),
     };
-    Document::new(header, body).expect("its digest is right")
+    Document::new(header, body).expect("digest mismatch")
 }
 
 /// Puts `record` into the table where an agent looks for such; none if there is no such table.
@@ -198,19 +198,19 @@ fn put(path: &Path, table: &str, record: &str) -> Option<()> {
     const NUMBERS: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
     const TEXTS: TableDefinition<'_, &str, &str> = TableDefinition::new("meta_text");
     let digest = Digest::of(b"x").to_string();
-    let database = Database::create(path).expect("the sample");
-    let write = database.begin_write().expect("a transaction");
-    let opened = "the table is there";
+    let database = Database::create(path).expect("failed to open the sample store");
+    let write = database.begin_write().expect("failed to begin a transaction");
+    let opened = "failed to open the table";
     match table {
         "line" => {
             let mut table = write.open_table(LINE).expect(opened);
-            table.insert((1, 3, 6), record).expect("it fits");
+            table.insert((1, 3, 6), record).expect("insert failed");
         }
         "conflicts" => {
             let mut table = write.open_table(CONFLICTS).expect(opened);
             table
                 .insert((1, 3, 4, digest.as_str()), record)
-                .expect("it fits");
+                .expect("insert failed");
         }
         "bodies" => {
             let newest = document(5, &"# a line\n".repeat(5 * 200))
@@ -220,32 +220,32 @@ fn put(path: &Path, table: &str, record: &str) -> Option<()> {
             let mut table = write.open_table(BODIES).expect(opened);
             table
                 .insert((1, 3, 5, newest.as_str()), record)
-                .expect("it fits");
+                .expect("insert failed");
         }
         "members" => {
             let mut table = write.open_table(MEMBERS).expect(opened);
-            table.insert("lb2", record).expect("it fits");
+            table.insert("lb2", record).expect("insert failed");
         }
         "format" | "term" | "generation" | "promised_term" => {
             let mut numbers = write.open_table(NUMBERS).expect(opened);
             numbers
                 .insert(table, record.trim().parse::<u64>().ok()?)
-                .expect("it fits");
+                .expect("insert failed");
         }
         "promised_to" | "node" => {
             let mut texts = write.open_table(TEXTS).expect(opened);
-            texts.insert(table, record).expect("it fits");
+            texts.insert(table, record).expect("insert failed");
         }
         _ => return None,
     }
-    write.commit().expect("it is written");
+    write.commit().expect("commit failed");
     Some(())
 }
 
 /// All that an agent reads, and a write.
 fn look_at_all(store: &Arc<Store>) {
     let storage: Arc<dyn Storage> = Arc::clone(store) as _;
-    let node = NodeId::new("lb1").expect("a name");
+    let node = NodeId::new("lb1").expect("invalid node ID");
     let began = storage.begin_generation(&node, 8);
     if let Err(error) = &began {
         named(error);
@@ -255,7 +255,7 @@ fn look_at_all(store: &Arc<Store>) {
     if let (Ok(before), Ok(after)) = (term, storage.promise(Term(9), &node)) {
         assert!(
             after >= Term(9) && after >= before,
-            "a term fell: {before}, {after}"
+            "term decreased from {before} to {after}"
         );
     }
     let clock = Clock::new(std::time::Instant::now, || 9);
@@ -288,12 +288,12 @@ fn look_at_all(store: &Arc<Store>) {
                 parent,
                 ..next.header().clone()
             };
-            Ok(Document::new(header, next.body()).expect("its digest is right"))
+            Ok(Document::new(header, next.body()).expect("digest mismatch"))
         });
     }
 }
 
 fn named(error: &StoreError) {
     let words = error.to_string();
-    assert!(words.contains("state.redb"), "which file? {words}");
+    assert!(words.contains("state.redb"), "error does not name the file: {words}");
 }

@@ -26,15 +26,15 @@ impl Recorder for Silent {
     fn record(&self, record: v1::AuditRecord) {
         assert!(
             record.method.chars().count() <= 120,
-            "a long method is noted"
+            "audit method was not truncated"
         );
         assert!(
             record.subject.chars().count() <= 200,
-            "a long subject is noted"
+            "audit subject was not truncated"
         );
         assert!(
             record.message.chars().count() <= 400,
-            "a long message is noted"
+            "audit message was not truncated"
         );
     }
 
@@ -52,7 +52,7 @@ impl LbAgent for Silent {
     async fn configure(&self, sent: Sent) -> Result<Option<Revision>, Failure> {
         assert!(
             !sent.configuration.trim().is_empty(),
-            "nothing is no configuration"
+            "an empty configuration was accepted"
         );
         assert!(!sent.author.is_empty() && !sent.comment.is_empty());
         Ok(Some(Revision::new(Term(3), 17)))
@@ -101,7 +101,7 @@ impl Questions for Silent {
         let page = "# pxname,svname,type,status\napp,one,2,UP\n";
         Ok(wanted.part(&Reading {
             facts: v1::NodePart::default(),
-            statistics: Statistics::parse(page).expect("a page"),
+            statistics: Statistics::parse(page).expect("invalid statistics page"),
             info: ProcessInfo::default(),
             certificates: Vec::new(),
             problems: None,
