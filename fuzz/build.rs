@@ -1,4 +1,4 @@
-//! Compiles the agents' protocol as the cluster does, for the target that decodes it.
+//! Compiles the peer protocol with the same options as `hafleet-cluster`, for the `peer_messages` target.
 
 use std::error::Error;
 use std::path::PathBuf;

@@ -1,7 +1,7 @@
-//! What an agent reads from its own disk at its start: whatever stands there is read or refused with the file's name and
-//! what is wrong, and what was read and is written again reads the same.
+//! Fuzzes the files that an agent reads at startup. Each file must either parse or be rejected with an error that names
+//! the file and the problem. Parsed state must survive a round trip.
 //!
-//! An input is the file's name on the first line, and what stands in it.
+//! The first line of an input is the file name, and the rest is the content.
 
 #![no_main]
 #![allow(
@@ -32,7 +32,8 @@ mod netrc;
 
 use identity::{ProcessId, all};
 
-/// What the notes say of a socket on which HAProxy listens.
+/// A stand-in for the production type. This and the following stand-ins satisfy the imports of the included source
+/// files.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 struct ListeningSocket {
     address: std::net::SocketAddr,
@@ -40,7 +41,7 @@ struct ListeningSocket {
     inode: u64,
 }
 
-/// Nobody looks at processes here.
+/// A stub, because this target inspects no processes.
 fn listening(_: ProcessId) -> std::io::Result<Vec<ListeningSocket>> {
     Ok(Vec::new())
 }
@@ -68,7 +69,7 @@ mod runtime {
     pub(crate) use hafleet_haproxy::runtime::AdminState;
 }
 
-/// The directory in which HAProxy's files are, as far as the notes on what was applied need one.
+/// The subset of HAProxy's state directory that reading and writing `applied.json` requires.
 mod files {
     use std::path::{Path, PathBuf};
 
@@ -123,51 +124,51 @@ fuzz_target!(|input: &[u8]| -> Corpus {
     })
 });
 
-/// Reads `content` as the file `name`; none if there is no such file.
-fn read(name: &str, content: &[u8], place: &Path) -> Option<()> {
-    let path = place.join("file");
-    let written = || write_for_oneself(&path, content).expect("failed to write the input");
+/// Parses `content` as the file `name`. Returns `None` for an unknown name.
+fn read(name: &str, content: &[u8], directory: &Path) -> Option<()> {
+    let path = directory.join("file");
+    let write_input = || write_for_oneself(&path, content).expect("failed to write the input");
     match name {
         "agent.toml" => {
-            written();
+            write_input();
             fuzzing::agent_file(&path);
         }
         "own-configuration.json" => {
-            written();
+            write_input();
             fuzzing::own_configuration(&path);
         }
         "reloads.json" => {
-            written();
+            write_input();
             fuzzing::log_of_reloads(&path);
         }
         "join-tokens.json" => {
-            written();
+            write_input();
             fuzzing::join_tokens(&path);
         }
         "applied.json" => {
-            written();
+            write_input();
             notes(&path);
         }
         "node.key" => {
-            written();
+            write_input();
             let _ = NodeKey::load_or_create(&path);
         }
         "fleet-keys.json" => {
-            written();
-            fleet_keys(&path, place);
+            write_input();
+            fleet_keys(&path, directory);
         }
         "lb-agent.token" => {
-            written();
-            if let Err(words) = read_token(&path) {
-                assert!(words.contains("/file: "), "error does not name the file: {words}");
+            write_input();
+            if let Err(error) = read_token(&path) {
+                assert!(error.contains("/file: "), "error does not name the file: {error}");
             }
         }
         ".netrc" => {
             let text = String::from_utf8_lossy(content);
             if let Some((user, password)) = netrc::login(&text, "lb1") {
-                let words: Vec<_> = text.split_whitespace().collect();
-                assert!(words.contains(&user.as_str()), "user {user:?} is not in the input");
-                assert!(password.is_empty() || words.contains(&password.as_str()));
+                let tokens: Vec<_> = text.split_whitespace().collect();
+                assert!(tokens.contains(&user.as_str()), "user {user:?} is not in the input");
+                assert!(password.is_empty() || tokens.contains(&password.as_str()));
             }
         }
         _ => return None,
@@ -175,16 +176,16 @@ fn read(name: &str, content: &[u8], place: &Path) -> Option<()> {
     Some(())
 }
 
-/// Others may not read it: some files are refused where they may.
+/// Writes a file with mode 0600, because some files are rejected if other users can read them.
 fn write_for_oneself(path: &Path, content: &[u8]) -> std::io::Result<()> {
     let mut options = std::fs::OpenOptions::new();
-    let opened = options
+    let file = options
         .write(true)
         .create(true)
         .truncate(true)
         .mode(0o600)
         .open(path);
-    opened?.write_all(content)
+    file?.write_all(content)
 }
 
 fn notes(path: &Path) {
@@ -192,14 +193,14 @@ fn notes(path: &Path) {
     if let Ok(applied::Restored::Applied(state)) = applied::read_applied(&files) {
         applied::write_applied(&files, &state).expect("failed to write the applied state");
         match applied::read_applied(&files) {
-            Ok(applied::Restored::Applied(again)) => assert_eq!(again, state),
+            Ok(applied::Restored::Applied(reparsed)) => assert_eq!(reparsed, state),
             other => panic!("applied state does not round-trip: {other:?}"),
         }
     }
 }
 
-fn fleet_keys(path: &Path, place: &Path) {
-    let own = NodeKey::load_or_create(&place.join("own.key")).expect("failed to create the node key");
+fn fleet_keys(path: &Path, directory: &Path) {
+    let node_key = NodeKey::load_or_create(&directory.join("own.key")).expect("failed to create the node key");
     let fleet = FleetName::new("shop").expect("invalid fleet name");
-    let _ = Keyring::open(own, fleet, path.to_owned());
+    let _ = Keyring::open(node_key, fleet, path.to_owned());
 }

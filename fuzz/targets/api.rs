@@ -1,9 +1,12 @@
-//! What callers send, whoever they are, and what other agents answer: each is understood or refused in words, and none is
-//! a reason to panic.
+//! Fuzzes API requests and the responses of other agents. Each must be accepted or rejected with an error, without a
+//! panic.
 //!
-//! An input's first line says what the rest is: a method's path (`/hafleet.v1.Admin/ApplySpec`), and the message that is
-//! sent to it; `vouched`, and the header by which a node hands on a call of a person; the name of an answer's message
-//! (`NodePart`), and that; or else all of it is what comes over a connection of callers of lb-agent.
+//! The first line of an input selects how the rest is used:
+//!
+//! - A method path, such as `/hafleet.v1.Admin/ApplySpec`: the request message.
+//! - `vouched`: the header with which a node forwards a user's call.
+//! - A response type, such as `NodePart`, or `refusal`: that message, or the details of an error status.
+//! - Anything else: the whole input is sent to the lb-agent listener.
 
 #![no_main]
 
@@ -38,10 +41,10 @@ use tower::{Layer as _, Service as _};
 #[path = "api/silent.rs"]
 mod silent;
 
-/// How a node shows whose call it hands on.
+/// The header that carries the user's certificate in a forwarded call.
 const ON_BEHALF: &str = hafleet_api::vouching::ON_BEHALF_OF_BIN;
 
-/// What every input needs again.
+/// The state that is reused across inputs.
 struct Stage {
     runtime: Runtime,
     services: Gated<Routes>,
@@ -80,13 +83,13 @@ impl Stage {
         let runtime = Builder::new_current_thread().enable_all().build();
         let runtime = runtime.expect("failed to build the runtime");
         let gate = gate();
-        let old_callers = runtime.block_on(serve_old_callers(gate.clone()));
+        let lb_agent_address = runtime.block_on(serve_old_callers(gate.clone()));
         let services = Routes::new(hafleet_api::server(silent::Silent))
             .add_service(QueryService::server(silent::shared()));
         Self {
             runtime,
             services: gate.layer(services),
-            old_callers,
+            old_callers: lb_agent_address,
         }
     }
 
@@ -105,14 +108,14 @@ impl Stage {
         let _ = failure::findings(&status);
     }
 
-    /// Calls as a node that hands on what a person is said to have asked.
+    /// Sends a forwarded call with a forged user certificate, which must be rejected.
     async fn hand_on(&self, certificate: &[u8]) {
         let node = Principal::Node(NodeId::new("lb2").expect("invalid node ID"));
         let mut request = request("/hafleet.v1.Admin/GetStatus", b"", caller(node));
-        let Ok(shown) = http::HeaderValue::from_bytes(certificate) else {
+        let Ok(header) = http::HeaderValue::from_bytes(certificate) else {
             return;
         };
-        request.headers_mut().insert(ON_BEHALF, shown);
+        request.headers_mut().insert(ON_BEHALF, header);
         let (status, _) = self.answered(request).await;
         assert_ne!(
             status.code(),
@@ -124,45 +127,44 @@ impl Stage {
     async fn answered(&self, request: http::Request<Body>) -> (Status, Vec<u8>) {
         let response = self.services.clone().call(request).await;
         let Ok(response) = response;
-        let head = Status::from_header_map(response.headers());
+        let header_status = Status::from_header_map(response.headers());
         let body = response.into_body().collect().await.expect("failed to read the response body");
-        let trailers = body.trailers().and_then(Status::from_header_map);
-        let status = head
-            .or(trailers)
+        let trailer_status = body.trailers().and_then(Status::from_header_map);
+        let status = header_status
+            .or(trailer_status)
             .unwrap_or_else(|| Status::unknown("no status"));
         (status, body.to_bytes().to_vec())
     }
 
-    /// Sends `bytes` on a connection of its own, and reads what comes until it ends.
+    /// Sends `bytes` to the lb-agent listener on a new connection, and reads the response until the connection closes.
     async fn old_call(&self, bytes: &[u8]) -> Corpus {
         let socket = TcpSocket::new_v4().expect("failed to create a socket");
-        // Thousands of connections a second: none is to be remembered.
+        // Avoid TIME_WAIT, because the fuzzer opens thousands of connections per second.
         socket.set_zero_linger().expect("failed to set SO_LINGER");
         let mut stream = socket.connect(self.old_callers).await.expect("failed to connect");
-        let mut answer = Vec::new();
+        let mut response = Vec::new();
         if stream.write_all(bytes).await.is_ok() && stream.shutdown().await.is_ok() {
-            let read = stream.read_to_end(&mut answer);
+            let read = stream.read_to_end(&mut response);
             let read = tokio::time::timeout(Duration::from_secs(5), read).await;
             assert!(read.is_ok(), "the server kept a half-closed connection open");
         }
         assert!(
-            answer.is_empty() || answer.starts_with(b"HTTP/1."),
+            response.is_empty() || response.starts_with(b"HTTP/1."),
             "response is not HTTP: {}",
-            String::from_utf8_lossy(&answer)
+            String::from_utf8_lossy(&response)
         );
         Corpus::Keep
     }
 }
 
-/// Reads `bytes` as the message `name` that another agent answered, and what it says once more. False if there is none of
-/// that name.
+/// Decodes `bytes` as the response type `name` and converts it back. Returns false for an unknown name.
 fn answer(name: &str, bytes: &[u8]) -> bool {
     match name {
         "NodePart" => {
             if let Some(part) = read::<v1::NodePart, Part>(bytes) {
-                let again = v1::NodePart::from(part.clone());
-                let again = Part::try_from(again).expect("NodePart does not round-trip");
-                assert_eq!(again.message, part.message);
+                let converted = v1::NodePart::from(part.clone());
+                let converted = Part::try_from(converted).expect("NodePart does not round-trip");
+                assert_eq!(converted.message, part.message);
             }
         }
         "EvaluateAnswer" => {
@@ -171,8 +173,8 @@ fn answer(name: &str, bytes: &[u8]) -> bool {
             }
         }
         "CheckAnswer" => {
-            if let Ok(answer) = v1::CheckAnswer::decode(bytes) {
-                let _ = answer.lines();
+            if let Ok(response) = v1::CheckAnswer::decode(bytes) {
+                let _ = response.lines();
             }
         }
         "refusal" => {
@@ -224,14 +226,14 @@ fn request(path: &str, message: &[u8], caller: Caller) -> http::Request<Body> {
         .expect("invalid request")
 }
 
-/// A gate that believes an authority of which nobody else has heard.
+/// Returns a gate that trusts only a newly generated root CA, so no input can contain a valid certificate.
 fn gate() -> Gate {
-    let authority = Authority::create(FleetName::new("shop").expect("invalid fleet name")).expect("failed to create the root CA");
+    let root_ca = Authority::create(FleetName::new("shop").expect("invalid fleet name")).expect("failed to create the root CA");
     let node = IssueRequest::new(Principal::Node(NodeId::new("lb1").expect("invalid node ID")));
     let now = SystemTime::now();
-    let issued = authority.issue_at(&node, now).expect("failed to issue a certificate");
+    let issued = root_ca.issue_at(&node, now).expect("failed to issue a certificate");
     let pem = [
-        authority.certificate_pem().as_bytes(),
+        root_ca.certificate_pem().as_bytes(),
         issued.certificate_pem.as_bytes(),
         issued.key_pem.as_bytes(),
     ];
@@ -240,7 +242,7 @@ fn gate() -> Gate {
     Gate::new(Arc::new(credentials), silent::shared())
 }
 
-/// Listens for callers of lb-agent, who are taken for this node; where.
+/// Starts the lb-agent listener, which treats every client as local root, and returns its address.
 async fn serve_old_callers(gate: Gate) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("failed to bind");
     let address = listener.local_addr().expect("no local address");
@@ -250,11 +252,11 @@ async fn serve_old_callers(gate: Gate) -> SocketAddr {
     };
     let settings = r#"{"default_backend": "app", "scope": "node"}"#;
     let settings = serde_json::from_str(settings).expect("invalid settings");
-    let root = Some(Arc::new(|_: &TcpStream| Some(0_u32)) as WhichUser);
-    let visitors = Visitors::listen(listener, None, limits, root).expect("failed to listen");
+    let always_root = Some(Arc::new(|_: &TcpStream| Some(0_u32)) as WhichUser);
+    let clients = Visitors::listen(listener, None, limits, always_root).expect("failed to listen");
     let stop = CancellationToken::new();
     tokio::spawn(lb_agent::serve(
-        visitors,
+        clients,
         silent::shared(),
         gate,
         settings,

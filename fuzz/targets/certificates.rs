@@ -1,5 +1,5 @@
-//! Whatever is given as a certificate with its key, as a request for one, as a list of revoked ones, as a join token, or as
-//! something that was sealed, is read or refused; and nothing counts that no authority of ours has signed.
+//! Fuzzes the parsers of certificate bundles, CSRs, revocation lists, join tokens and encrypted secrets. Input that the
+//! fleet's CAs have not signed must never be trusted.
 
 #![no_main]
 
@@ -32,7 +32,7 @@ fuzz_target!(|bytes: &[u8]| {
     words(text);
 });
 
-/// An authority and an issuer of which nobody else has the keys.
+/// A root CA and an intermediate CA with new keys, which cannot have signed any input.
 struct Ours {
     authority: Authority,
     issuer: Issuer,
@@ -41,18 +41,18 @@ struct Ours {
 impl Ours {
     fn new() -> Self {
         let fleet = FleetName::new("shop").expect("invalid fleet name");
-        let authority = Authority::create(fleet.clone()).expect("failed to create the root CA");
-        let lasting = Duration::from_secs(3600);
+        let root_ca = Authority::create(fleet.clone()).expect("failed to create the root CA");
+        let validity = Duration::from_secs(3600);
         let node = NodeId::new("lb1").expect("invalid node ID");
-        let issued = authority.make_issuer(&node, lasting, None, SystemTime::now());
-        let place = tempfile::tempdir().expect("failed to create a temporary directory");
-        let saved = issued.expect("failed to issue the intermediate CA").save_issuer(place.path());
+        let issued = root_ca.make_issuer(&node, validity, None, SystemTime::now());
+        let directory = tempfile::tempdir().expect("failed to create a temporary directory");
+        let saved = issued.expect("failed to issue the intermediate CA").save_issuer(directory.path());
         saved.expect("failed to save the intermediate CA");
-        let file = |name: &str| place.path().join(Path::new(name));
-        let issuer = Issuer::load(&fleet, &file("issuer.pem"), &file("issuer-key.pem"));
+        let file = |name: &str| directory.path().join(Path::new(name));
+        let intermediate_ca = Issuer::load(&fleet, &file("issuer.pem"), &file("issuer-key.pem"));
         Self {
-            authority,
-            issuer: issuer.expect("failed to load the intermediate CA"),
+            authority: root_ca,
+            issuer: intermediate_ca.expect("failed to load the intermediate CA"),
         }
     }
 
@@ -67,12 +67,13 @@ impl Ours {
         );
     }
 
-    /// A certificate says what the issuer was told, and nothing of what the request says but its key.
-    fn requests(&self, request: &[u8]) {
+    /// Checks that an issued certificate takes only the public key from the CSR, and everything else from the CA's own
+    /// request.
+    fn requests(&self, csr: &[u8]) {
         let node = NodeId::new("lb7").expect("invalid node ID");
         let address = [192, 0, 2, 7].into();
-        let wanted = IssueRequest::node(node.clone(), vec![address]);
-        let Ok(pem) = self.issuer.certify(request, &wanted, SystemTime::now()) else {
+        let issue_request = IssueRequest::node(node.clone(), vec![address]);
+        let Ok(pem) = self.issuer.certify(csr, &issue_request, SystemTime::now()) else {
             return;
         };
         let facts = certificate::describe(&pem).expect("failed to parse the issued certificate");
@@ -87,8 +88,8 @@ impl Ours {
 
 fn sealed(text: &str) {
     if let Ok(sealed) = SealedText::parse(text) {
-        let again = SealedText::parse(&sealed.body()).expect("sealed text does not round-trip");
-        assert_eq!(again, sealed);
+        let reparsed = SealedText::parse(&sealed.body()).expect("sealed text does not round-trip");
+        assert_eq!(reparsed, sealed);
     }
     let _ = (text.parse::<Recipient>(), text.parse::<SealedKey>());
     if let Ok(id) = text.parse::<KeyId>() {
@@ -98,14 +99,14 @@ fn sealed(text: &str) {
 
 fn words(text: &str) {
     if let Ok(token) = text.parse::<JoinToken>() {
-        let again = token.to_text().expose().parse::<JoinToken>();
-        assert_eq!(again.as_ref(), Ok(&token));
+        let reparsed = token.to_text().expose().parse::<JoinToken>();
+        assert_eq!(reparsed.as_ref(), Ok(&token));
     }
     if let Ok(identity) = Identity::from_uri(text) {
         assert_eq!(identity.to_uri(), text, "identity URI is not canonical");
     }
     if let Ok(serial) = text.parse::<Serial>() {
-        let again = serial.to_string().parse::<Serial>();
-        assert_eq!(again.ok(), Some(serial));
+        let reparsed = serial.to_string().parse::<Serial>();
+        assert_eq!(reparsed.ok(), Some(serial));
     }
 }

@@ -1,4 +1,4 @@
-//! Whatever `haproxy -c` prints becomes findings, and never a reason to panic.
+//! Fuzzes the parser that converts the output of `haproxy -c` into diagnostics.
 
 #![no_main]
 
@@ -11,7 +11,7 @@ use hafleet_model::report::NodeContext;
 use hafleet_model::spec::load;
 use libfuzzer_sys::fuzz_target;
 
-// The parser is no part of what the crate offers, so its source is built in here. These are the names that it uses.
+// The parser is private to its crate, so its source is included here. The inline modules satisfy its imports.
 #[path = "../../crates/haproxy/src/check/message.rs"]
 #[allow(dead_code)]
 mod message;
@@ -22,7 +22,7 @@ mod text {
     pub(crate) use hafleet_haproxy::text::without_comment;
 }
 
-/// A spec of each kind, since messages are tied to lines of what they became.
+/// One spec of each kind, because the parser maps messages to lines of the rendered configuration.
 const SPECS: [&str; 4] = [
     "version: 1\nfrontends:\n- {name: web, binds: [{port: 80}], default_backend: app, raw: [maxconn 7]}\n\
      backends:\n- {name: app, servers: [{name: one, address: 127.0.0.1, port: 1}]}\nraw: |\n  listen more\n    bind :81\n",

@@ -1,5 +1,5 @@
-//! Whatever stands in a file of servers, in etcd's keys of servers and services, in what a Docker engine says of a container,
-//! in what a node says that its engine has, or in a name server's message: it is found or left out with a reason, and nothing is both or neither.
+//! Fuzzes the parsers of service discovery: server files, etcd keys of servers and services, Docker containers,
+//! containers reported by another node, and DNS responses. Each entry must be either accepted or skipped with a reason.
 
 #![no_main]
 
@@ -13,7 +13,7 @@ use hickory_resolver::proto::rr::RData;
 use libfuzzer_sys::fuzz_target;
 use prost::Message as _;
 
-// The crates bring a cloud's whole client along; what reads answers needs none of it.
+// The source files are included directly, because the crate depends on a whole cloud SDK that the parsers do not need.
 extern crate self as hafleet_discovery;
 
 pub use answer::{Address, AddressKind, Answer, Condition, Found, LeftOut, SourceError};
@@ -42,7 +42,7 @@ mod services;
 #[path = "../../crates/discovery/src/dns/srv.rs"]
 #[allow(dead_code)]
 mod srv;
-/// Where those look for each other.
+/// The paths through which the included files import each other.
 mod etcd {
     pub(crate) use crate::keys::Keys;
     pub(crate) use crate::servers;
@@ -50,7 +50,7 @@ mod etcd {
 
 const PREFIX: &str = "/app/";
 
-/// A fleet that has one certificate, and takes every other.
+/// A certificate store that contains `www.pem` and accepts any PEM as valid.
 #[derive(Debug)]
 struct Fleet;
 
@@ -72,7 +72,7 @@ fuzz_target!(|bytes: &[u8]| {
     container(bytes);
     name_server(bytes);
     engine_of_a_node(bytes);
-    // A key and its value on each line.
+    // Treat each line as an etcd `key=value` pair.
     let lines = bytes.split(|byte| *byte == b'\n');
     let pairs = lines.filter_map(|line| {
         let end = line.iter().position(|byte| *byte == b'=')?;
@@ -95,34 +95,34 @@ fuzz_target!(|bytes: &[u8]| {
     );
 });
 
-/// What a Docker engine says of a container.
+/// Parses `bytes` as Docker's response to a container inspection.
 fn container(bytes: &[u8]) {
     let Ok(inspected) = serde_json::from_slice(bytes) else {
         return;
     };
-    if let Some(Ok(found)) = container::read(inspected) {
+    if let Some(Ok(server)) = container::read(inspected) {
         assert!(
-            !found.addresses.is_empty(),
-            "server has no address: {found:?}"
+            !server.addresses.is_empty(),
+            "server has no address: {server:?}"
         );
-        assert!(found.port != Some(0), "{found:?}");
+        assert!(server.port != Some(0), "{server:?}");
         assert!(
-            found
+            server
                 .weight
                 .is_none_or(|weight| weight <= Server::MAX_WEIGHT),
-            "{found:?}"
+            "{server:?}"
         );
     }
 }
 
-/// What a node says that its Docker engine has.
+/// Parses `bytes` as a node's report of its local Docker containers.
 fn engine_of_a_node(bytes: &[u8]) {
     if let Ok(request) = v1::PublishFoundRequest::decode(bytes) {
         hafleet_agent::fuzzing::engine_of_a_node(request);
     }
 }
 
-/// What a name server says of the name in its first question, as servers or as addresses.
+/// Parses `bytes` as a DNS response to its own first question, and checks the selected SRV targets.
 fn name_server(bytes: &[u8]) {
     let Ok(message) = Message::from_vec(bytes) else {
         return;
@@ -130,17 +130,17 @@ fn name_server(bytes: &[u8]) {
     let Some(question) = message.queries.first() else {
         return;
     };
-    let (name, kind) = (question.name().clone(), question.query_type());
-    let Ok(reply::Reply::Known(records)) = reply::read(Ok(message), "ns", &name, kind) else {
+    let (name, record_type) = (question.name().clone(), question.query_type());
+    let Ok(reply::Reply::Known(records)) = reply::read(Ok(message), "ns", &name, record_type) else {
         return;
     };
     let services = records.data.iter().filter_map(|record| match record {
         RData::SRV(service) => Some(service),
         _ => None,
     });
-    let chosen = srv::chosen(services.clone());
-    assert!(chosen.len() <= services.count(), "more targets than SRV records");
-    for service in chosen {
+    let selected = srv::chosen(services.clone());
+    assert!(selected.len() <= services.count(), "more targets than SRV records");
+    for service in selected {
         let weight = service.weight.unwrap_or(1);
         assert!((1..=Server::MAX_WEIGHT).contains(&weight), "{service:?}");
     }

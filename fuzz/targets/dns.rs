@@ -1,11 +1,11 @@
-//! Whatever stands in a TXT record of ownership is read or refused, and what was read is written to what reads the same. And
-//! whatever a name server sends in place of a zone, there are record sets of it, or it is no transfer.
+//! Fuzzes ownership TXT records, which must round-trip if they parse, and zone transfers, which must yield well-formed
+//! record sets or fail.
 
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
 
-// The crate brings a cloud's whole client along; these files need none of it.
+// The source files are included directly, because the crate depends on a whole cloud SDK that they do not need.
 #[path = "../../crates/dns/src/fence.rs"]
 #[allow(dead_code)]
 mod fence;
@@ -23,7 +23,7 @@ mod rfc2136 {
 
     use crate::record::{RecordData, normal};
 
-    /// Takes the messages in `bytes`, each behind its length (RFC 1035 section 4.2.2), as they come over a connection.
+    /// Parses `bytes` as a zone transfer: a TCP stream of length-prefixed messages (RFC 1035 section 4.2.2).
     pub(crate) fn transfer(mut bytes: &[u8]) {
         let mut transfer = reading::Transfer::default();
         while let [high, low, rest @ ..] = bytes {

@@ -1,5 +1,5 @@
-//! What comes from peers and out of stores: bodies of documents, headers, reports, and the texts in them. Whatever it is, it
-//! is read or refused; and what was read is written to what reads back the same.
+//! Fuzzes the values that come from peers and from the store: document bodies, headers, node reports and identifiers.
+//! Every value that parses must round-trip.
 
 #![no_main]
 
@@ -43,12 +43,12 @@ fuzz_target!(|text: &str| {
     }
 });
 
-fn reads_back<T>(word: &str)
+fn reads_back<T>(token: &str)
 where
     T: std::str::FromStr + std::fmt::Display + PartialEq + std::fmt::Debug,
 {
-    if let Ok(value) = word.parse::<T>() {
-        let again = value.to_string().parse::<T>();
-        assert_eq!(again.ok().as_ref(), Some(&value));
+    if let Ok(value) = token.parse::<T>() {
+        let reparsed = value.to_string().parse::<T>();
+        assert_eq!(reparsed.ok().as_ref(), Some(&value));
     }
 }

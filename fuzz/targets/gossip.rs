@@ -1,12 +1,12 @@
-//! Whatever a peer sends as gossip is refused before chitchat sees it, or is taken by chitchat's own decoder; and whatever
-//! it says of itself is a report, or none.
+//! Fuzzes gossip. A frame must either be rejected before it reaches chitchat or be safe for chitchat's decoder. Facts
+//! that parse must re-encode within the size limits and parse again.
 
 #![no_main]
 
 use hafleet_model::{FleetName, NodeId};
 use libfuzzer_sys::fuzz_target;
 
-// What decides is no part of what the crate offers, so its source is built in here. These are the names that it uses.
+// The validators are private to their crate, so their source files are included here.
 #[path = "../../crates/cluster/src/facts.rs"]
 #[allow(dead_code)]
 mod facts;

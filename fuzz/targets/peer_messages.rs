@@ -1,4 +1,4 @@
-//! Whatever message a peer sends is a message of ours or is refused; and a document that was read is sent as it was read.
+//! Fuzzes the decoding of peer RPC messages. A document that decodes must round-trip.
 
 #![no_main]
 

@@ -1,6 +1,6 @@
-//! Whatever is asked and whatever HAProxy answers, there is a value or an error, and never a reason to panic.
+//! Fuzzes query expressions and HAProxy statistics. Evaluation must return a value or an error, without a panic.
 //!
-//! An input is an expression on the first line, and behind it the statistics page that it is evaluated over.
+//! The first line of an input is the expression, and the rest is the CSV statistics page to evaluate it on.
 
 #![no_main]
 

@@ -1,7 +1,7 @@
-//! Whatever answers on a runtime socket is read or refused, and never a reason to panic.
+//! Fuzzes the parsing of Runtime API replies.
 //!
-//! An input is a command's name on the first line, and the bytes that a socket sends as its reply. They come over a real
-//! socket, so that where a reply ends is fuzzed too: one that does not end as HAProxy's do is never taken for an answer.
+//! The first line of an input is a command, and the rest is the reply. The reply is sent over a real Unix socket, so
+//! that framing is fuzzed too: a reply without HAProxy's terminator must never be accepted.
 
 #![no_main]
 
@@ -16,10 +16,10 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixListener;
 use tokio::runtime::{Builder, Runtime};
 
-/// The longest reply that is read; inputs can be longer.
+/// The client's reply size limit, which is small enough for inputs to exceed it.
 const MAX_REPLY: usize = 3000;
 
-/// What every input needs again.
+/// The state that is reused across inputs.
 struct Stage {
     runtime: Runtime,
     listener: UnixListener,
@@ -61,13 +61,13 @@ impl Stage {
         }
     }
 
-    /// Sends `reply` to whoever connects next, as an answer to `command`.
+    /// Sends `command` through the real client and serves `reply` in response.
     async fn play(&self, command: &[u8], reply: &[u8]) -> Corpus {
-        // In a session it is the prompt that ends a reply.
-        let ends = reply == b"\n" || reply.ends_with(b"\n\n") || command == b"prompt";
-        let is_whole = ends && reply.len() <= MAX_REPLY;
+        // In an interactive session, the prompt terminates a reply.
+        let is_terminated = reply == b"\n" || reply.ends_with(b"\n\n") || command == b"prompt";
+        let is_complete = is_terminated && reply.len() <= MAX_REPLY;
         let socket = &self.socket;
-        let asked = async {
+        let request = async {
             Some(match command {
                 b"show info" => socket.info().await.is_ok(),
                 b"show stat" => socket.stat().await.is_ok(),
@@ -85,9 +85,9 @@ impl Stage {
         };
         tokio::select! {
             biased;
-            answered = asked => match answered {
+            answered = request => match answered {
                 Some(is_answer) => {
-                    assert!(is_whole || !is_answer, "an incomplete reply was accepted");
+                    assert!(is_complete || !is_answer, "an incomplete reply was accepted");
                     Corpus::Keep
                 }
                 None => Corpus::Reject,
@@ -96,11 +96,11 @@ impl Stage {
         }
     }
 
-    /// Sends `reply` on each connection, whatever is asked there, and closes it.
+    /// Responds to every connection with `reply`, regardless of the command, and closes it.
     async fn serve(&self, reply: &[u8]) {
-        let mut question = [0; 256];
+        let mut command = [0; 256];
         while let Ok((mut stream, _)) = self.listener.accept().await {
-            let _ = stream.read(&mut question).await;
+            let _ = stream.read(&mut command).await;
             let _ = stream.write_all(reply).await;
         }
     }

@@ -1,5 +1,5 @@
-//! Whatever people write is a spec or is refused; and a spec becomes the same configuration each time, or is refused. A whole
-//! haproxy.cfg becomes a spec that holds it as it was.
+//! Fuzzes spec loading and rendering. Rendering must be deterministic and map every line to its origin. Wrapping a
+//! haproxy.cfg in a spec must preserve its text.
 
 #![no_main]
 
@@ -18,7 +18,7 @@ fuzz_target!(|text: &str| {
     let Ok(loaded) = load(text) else {
         return;
     };
-    // Load balancers go with the rest, or are refused.
+    // The ELB load balancers of the spec must expand or be rejected, without a panic.
     let _ = hafleet_gateways::elb::examine(&loaded);
     let node = NODE.get_or_init(node);
     let first = hafleet_haproxy::render(&loaded.spec, node, &Sandbox::none());
@@ -44,9 +44,9 @@ fn whole(configuration: &str) {
     let Ok(loaded) = load(&text) else {
         return;
     };
-    let held = loaded.spec.haproxy_cfg.expect("the spec has no haproxy_cfg");
+    let embedded = loaded.spec.haproxy_cfg.expect("the spec has no haproxy_cfg");
     assert_eq!(
-        held.strip_suffix('\n').unwrap_or(&held),
+        embedded.strip_suffix('\n').unwrap_or(&embedded),
         configuration.strip_suffix('\n').unwrap_or(configuration)
     );
 }

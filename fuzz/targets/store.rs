@@ -1,9 +1,11 @@
-//! What is on the disk where the store was: whatever it is, it is opened as it was written or as it was before, or refused
-//! with the file's name; never is a body served that is not the one that was written.
+//! Fuzzes opening a corrupt store. The store must open in its latest or an earlier state, or fail with an error that
+//! names the file. It must never return a body other than the one that was written.
 //!
-//! An input that begins with `d` is damage to a whole store: behind it stand where (three bytes) and what (one) is changed,
-//! again and again, or cut off (`x` in place of `d`). Any other is a table's name on the first line and a record that is put
-//! there, for all that a checksum says as an agent has written it.
+//! The first byte of an input selects the kind of corruption:
+//!
+//! - `d`: each following group of four bytes is a three-byte offset and an XOR mask for the byte there.
+//! - `x`: the next three bytes are the length to which the file is truncated.
+//! - Anything else: the first line names a table, and the rest is a record that is inserted with a valid checksum.
 
 #![no_main]
 #![allow(
@@ -23,7 +25,7 @@ use redb::{Database, TableDefinition};
 use tempfile::TempDir;
 use tokio::sync::Notify;
 
-/// A store that was written to a few times, and what is in it.
+/// A valid store file and the document bodies that it contains.
 struct Sample {
     place: TempDir,
     bytes: Vec<u8>,
@@ -63,19 +65,19 @@ fuzz_target!(init: hear_panics(), |input: &[u8]| -> Corpus {
     Corpus::Keep
 });
 
-/// The library that keeps the store panics at some lengths that make no sense, and the store takes that for damage. So it
-/// is not the panic that is an error here, but one that nobody has caught: then this says where it was.
+/// Installs a panic hook that tolerates redb's panics while the store is opened. redb panics on some invalid lengths,
+/// which the store catches and reports as corruption. All other panics reach the fuzzer's hook.
 fn hear_panics() {
-    let usual = std::panic::take_hook();
+    let previous_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        let place = panic.location().map_or("", std::panic::Location::file);
-        if !place.contains("/redb-") || backtrace_has_no_opening() {
-            usual(panic);
+        let file = panic.location().map_or("", std::panic::Location::file);
+        if !file.contains("/redb-") || backtrace_has_no_opening() {
+            previous_hook(panic);
         }
     }));
 }
 
-/// Whether nobody above is there to catch the panic: redb is called from outside of `Store::open`.
+/// Returns whether the panic occurred outside `Store::open`, where nothing catches it.
 fn backtrace_has_no_opening() -> bool {
     let backtrace = std::backtrace::Backtrace::force_capture().to_string();
     !backtrace.contains("open_database")
@@ -83,8 +85,8 @@ fn backtrace_has_no_opening() -> bool {
 
 impl Sample {
     fn new() -> Self {
-        let place = tempfile::tempdir().expect("failed to create a temporary directory");
-        let path = place.path().join("sample.redb");
+        let directory = tempfile::tempdir().expect("failed to create a temporary directory");
+        let path = directory.path().join("sample.redb");
         let mut bodies = BTreeMap::new();
         {
             let store = Store::open(&path).expect("failed to open the store");
@@ -111,10 +113,10 @@ impl Sample {
                     .change(DocumentKind::Spec, &change)
                     .expect("write failed");
             }
-            let lost = document(4, "version: 1 # lost\n");
-            bodies.insert(lost.stamp(), lost.body().to_owned());
+            let conflict = document(4, "version: 1 # lost\n");
+            bodies.insert(conflict.stamp(), conflict.body().to_owned());
             let change = Change {
-                conflict: Some((lost, ConflictReason::Fork)),
+                conflict: Some((conflict, ConflictReason::Fork)),
                 ..Change::default()
             };
             storage
@@ -124,32 +126,32 @@ impl Sample {
         }
         let bytes = std::fs::read(&path).expect("failed to read the store");
         Self {
-            place,
+            place: directory,
             bytes,
             bodies,
         }
     }
 
-    fn damaged(&self, damage: &[u8], is_cut: bool) -> Vec<u8> {
+    fn damaged(&self, edits: &[u8], truncate: bool) -> Vec<u8> {
         let mut bytes = self.bytes.clone();
-        let place = |damage: &[u8]| match damage {
+        let offset = |edits: &[u8]| match edits {
             [high, middle, low, ..] => u32::from_be_bytes([0, *high, *middle, *low]) as usize,
             _ => 0,
         };
-        if is_cut {
-            bytes.truncate(place(damage) % (self.bytes.len() + 1));
+        if truncate {
+            bytes.truncate(offset(edits) % (self.bytes.len() + 1));
             return bytes;
         }
-        for each in damage.chunks_exact(4) {
+        for edit in edits.chunks_exact(4) {
             let length = bytes.len();
-            if let (Some(byte), Some(what)) = (bytes.get_mut(place(each) % length), each.get(3)) {
-                *byte ^= what;
+            if let (Some(byte), Some(mask)) = (bytes.get_mut(offset(edit) % length), edit.get(3)) {
+                *byte ^= mask;
             }
         }
         bytes
     }
 
-    /// Reads everything: it is as it was written, or there is an error.
+    /// Checks that every read either fails or returns what was written.
     fn look(&self, store: &Arc<Store>) {
         let storage: &dyn Storage = &**store;
         if let Ok(term) = storage.highest_term() {
@@ -171,13 +173,13 @@ impl Sample {
 }
 
 fn document(sequence: u64, body: &str) -> Document {
-    let stamp = |sequence, body: &str| Stamp {
+    let revision_id = |sequence, body: &str| Stamp {
         revision: Revision::new(Term(3), sequence),
         digest: Digest::of(body.as_bytes()),
     };
     let header = Header {
         kind: DocumentKind::Spec,
-        stamp: stamp(sequence, body),
+        stamp: revision_id(sequence, body),
         parent: None,
         author: "ada (admin)".to_owned(),
         comment: "more".to_owned(),
@@ -188,7 +190,7 @@ fn document(sequence: u64, body: &str) -> Document {
     Document::new(header, body).expect("digest mismatch")
 }
 
-/// Puts `record` into the table where an agent looks for such; none if there is no such table.
+/// Inserts `record` into `table` under a key that an agent reads. Returns `None` for an unknown table.
 fn put(path: &Path, table: &str, record: &str) -> Option<()> {
     const LINE: TableDefinition<'_, (u8, u64, u64), &str> = TableDefinition::new("line");
     const CONFLICTS: TableDefinition<'_, (u8, u64, u64, &str), &str> =
@@ -199,15 +201,15 @@ fn put(path: &Path, table: &str, record: &str) -> Option<()> {
     const TEXTS: TableDefinition<'_, &str, &str> = TableDefinition::new("meta_text");
     let digest = Digest::of(b"x").to_string();
     let database = Database::create(path).expect("failed to open the sample store");
-    let write = database.begin_write().expect("failed to begin a transaction");
-    let opened = "failed to open the table";
+    let transaction = database.begin_write().expect("failed to begin a transaction");
+    let open_failed = "failed to open the table";
     match table {
         "line" => {
-            let mut table = write.open_table(LINE).expect(opened);
+            let mut table = transaction.open_table(LINE).expect(open_failed);
             table.insert((1, 3, 6), record).expect("insert failed");
         }
         "conflicts" => {
-            let mut table = write.open_table(CONFLICTS).expect(opened);
+            let mut table = transaction.open_table(CONFLICTS).expect(open_failed);
             table
                 .insert((1, 3, 4, digest.as_str()), record)
                 .expect("insert failed");
@@ -217,37 +219,37 @@ fn put(path: &Path, table: &str, record: &str) -> Option<()> {
                 .stamp()
                 .digest
                 .to_string();
-            let mut table = write.open_table(BODIES).expect(opened);
+            let mut table = transaction.open_table(BODIES).expect(open_failed);
             table
                 .insert((1, 3, 5, newest.as_str()), record)
                 .expect("insert failed");
         }
         "members" => {
-            let mut table = write.open_table(MEMBERS).expect(opened);
+            let mut table = transaction.open_table(MEMBERS).expect(open_failed);
             table.insert("lb2", record).expect("insert failed");
         }
         "format" | "term" | "generation" | "promised_term" => {
-            let mut numbers = write.open_table(NUMBERS).expect(opened);
+            let mut numbers = transaction.open_table(NUMBERS).expect(open_failed);
             numbers
                 .insert(table, record.trim().parse::<u64>().ok()?)
                 .expect("insert failed");
         }
         "promised_to" | "node" => {
-            let mut texts = write.open_table(TEXTS).expect(opened);
+            let mut texts = transaction.open_table(TEXTS).expect(open_failed);
             texts.insert(table, record).expect("insert failed");
         }
         _ => return None,
     }
-    write.commit().expect("commit failed");
+    transaction.commit().expect("commit failed");
     Some(())
 }
 
-/// All that an agent reads, and a write.
+/// Performs every read that an agent performs, and appends to each document.
 fn look_at_all(store: &Arc<Store>) {
     let storage: Arc<dyn Storage> = Arc::clone(store) as _;
     let node = NodeId::new("lb1").expect("invalid node ID");
-    let began = storage.begin_generation(&node, 8);
-    if let Err(error) = &began {
+    let generation = storage.begin_generation(&node, 8);
+    if let Err(error) = &generation {
         named(error);
     }
     let _ = (storage.members(), storage.is_established());
@@ -265,15 +267,15 @@ fn look_at_all(store: &Arc<Store>) {
     };
     for kind in DocumentKind::ALL {
         let conflicts = documents.conflicts(kind);
-        let stamps = documents.history(kind).unwrap_or_default();
-        let stamps = stamps
+        let headers = documents.history(kind).unwrap_or_default();
+        let headers = headers
             .into_iter()
-            .chain(conflicts.iter().map(|lost| lost.header.clone()));
-        for stamp in stamps.map(|header| header.stamp) {
-            let _ = documents.ancestry(kind, stamp);
-            match documents.stamped(kind, stamp) {
+            .chain(conflicts.iter().map(|conflict| conflict.header.clone()));
+        for revision_id in headers.map(|header| header.stamp) {
+            let _ = documents.ancestry(kind, revision_id);
+            match documents.stamped(kind, revision_id) {
                 Ok(Some(document)) => {
-                    assert_eq!(Digest::of(document.body().as_bytes()), stamp.digest);
+                    assert_eq!(Digest::of(document.body().as_bytes()), revision_id.digest);
                 }
                 Ok(None) => {}
                 Err(error) => named(&error),
@@ -294,6 +296,6 @@ fn look_at_all(store: &Arc<Store>) {
 }
 
 fn named(error: &StoreError) {
-    let words = error.to_string();
-    assert!(words.contains("state.redb"), "error does not name the file: {words}");
+    let message = error.to_string();
+    assert!(message.contains("state.redb"), "error does not name the file: {message}");
 }

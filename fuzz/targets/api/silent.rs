@@ -1,4 +1,5 @@
-//! An agent that refuses everything, after it was asked in terms that make sense.
+//! A stub agent behind the real API layer. It asserts that the requests it receives are well-formed, and rejects most
+//! of them.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -19,7 +20,6 @@ use hafleet_query::{
 };
 use tonic::{Request, Response, Status};
 
-/// An agent that refuses.
 pub(crate) struct Silent;
 
 impl Recorder for Silent {
@@ -49,12 +49,12 @@ fn no<T>() -> Result<T, Failure> {
 
 #[async_trait]
 impl LbAgent for Silent {
-    async fn configure(&self, sent: Sent) -> Result<Option<Revision>, Failure> {
+    async fn configure(&self, request: Sent) -> Result<Option<Revision>, Failure> {
         assert!(
-            !sent.configuration.trim().is_empty(),
+            !request.configuration.trim().is_empty(),
             "an empty configuration was accepted"
         );
-        assert!(!sent.author.is_empty() && !sent.comment.is_empty());
+        assert!(!request.author.is_empty() && !request.comment.is_empty());
         Ok(Some(Revision::new(Term(3), 17)))
     }
 
@@ -97,9 +97,9 @@ impl Questions for Silent {
         Ok(expression.answer(&Asked::default(), 0))
     }
 
-    async fn part(&self, wanted: Wanted) -> Result<Part, Failure> {
+    async fn part(&self, query: Wanted) -> Result<Part, Failure> {
         let page = "# pxname,svname,type,status\napp,one,2,UP\n";
-        Ok(wanted.part(&Reading {
+        Ok(query.part(&Reading {
             facts: v1::NodePart::default(),
             statistics: Statistics::parse(page).expect("invalid statistics page"),
             info: ProcessInfo::default(),
@@ -111,7 +111,7 @@ impl Questions for Silent {
     }
 }
 
-/// What operators ask by hand is read in full before it is refused.
+/// Implements `Admin` with methods that fail. Override requests are fully parsed before they are rejected.
 macro_rules! refused {
     (
         { $($call:ident($request:ident) -> $answer:ident;)* }
@@ -242,7 +242,7 @@ refused! {
     }
 }
 
-/// The same as each of the things that are served over it.
+/// Returns the stub in the `Arc` that each service expects.
 pub(crate) fn shared() -> Arc<Silent> {
     Arc::new(Silent)
 }
