@@ -15,7 +15,7 @@ fn text(path: &Path) -> &str {
 
 /// What node `number` says once these nodes are live, and no others, each by a certificate that its agent has made.
 fn wait_live(fleet: &Fleet, number: usize, ids: &[&str]) -> v1::FleetStatus {
-    wait_for("nodes are live", PATIENCE, || {
+    wait_for("the expected nodes are live", PATIENCE, || {
         let status = fleet.client_of(number).status()?;
         let live = status.nodes.iter();
         let live = live.filter(|node| node.liveness() == Liveness::Live);
@@ -32,7 +32,7 @@ fn wait_live(fleet: &Fleet, number: usize, ids: &[&str]) -> v1::FleetStatus {
 fn any_node_admits_nodes_and_people_and_a_revoked_one_costs_the_issuer() {
     let mut fleet = Fleet::builder().nodes(4).prepare();
     (1..=3).for_each(|number| fleet.node(number).start_agent());
-    wait_until("one of three nodes leads", PATIENCE, || {
+    wait_until("three nodes elect a leader", PATIENCE, || {
         let status = fleet.client_of(1).status();
         status.is_ok_and(|status| {
             let held = status.leadership.unwrap_or_default();
@@ -105,7 +105,7 @@ fn any_node_admits_nodes_and_people_and_a_revoked_one_costs_the_issuer() {
         refused.code == Some(3) && refused.stderr.contains("has been revoked")
     };
     for number in [1, 4] {
-        wait_until("a revoked person is let in nowhere", PATIENCE, || {
+        wait_until("the node rejects the revoked user", PATIENCE, || {
             is_out(number)
         });
     }
@@ -133,5 +133,5 @@ fn any_node_admits_nodes_and_people_and_a_revoked_one_costs_the_issuer() {
     wait_live(&fleet, 4, &["n1", "n3", "n4"]);
     let revision = fleet.apply(3, &fleet.spec("without-n2"));
     fleet.wait_applied(&[1, 3, 4], &revision);
-    wait_until("who was revoked stays so", PATIENCE, || is_out(3));
+    wait_until("the user stays revoked", PATIENCE, || is_out(3));
 }

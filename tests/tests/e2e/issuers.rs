@@ -102,11 +102,11 @@ fn a_customer_gets_certificates_and_another_key_though_nonces_are_refused() {
         for _ in 0..2 {
             let again = Issuer::open(&directory, &trust, &account, None).await;
             let again = again.unwrap();
-            assert_eq!(again.account(), issuer.account(), "it is the same account");
+            assert_eq!(again.account(), issuer.account(), "the account is unchanged");
             again.revoke(first.expose()).await.unwrap();
         }
         let former = issuer.revoke(first.expose()).await;
-        assert!(former.is_err(), "the former key is none any more");
+        assert!(former.is_err(), "the old key is no longer valid");
     };
     namespace.run(|| tokio::runtime::Runtime::new().unwrap().block_on(work));
 }

@@ -37,7 +37,7 @@ fn wait_problem(fleet: &Fleet, id: &str, is_it: impl Fn(&v1::Problem) -> bool) -
 
 #[track_caller]
 fn wait_well(fleet: &Fleet) {
-    wait_for("all is well", PATIENCE, || {
+    wait_for("status has no problems", PATIENCE, || {
         match problems_of(fleet, "ada")? {
             none if none.is_empty() => Ok(()),
             problems => Err(format!("{problems:#?}")),
@@ -125,7 +125,7 @@ fn certificates_that_clients_refuse_are_told_wherever_they_come_from() {
 
     // Whoever has a certificate that ends soon is told, and nobody else.
     visitor(&fleet);
-    wait_for("tom's certificate ends soon", PATIENCE, || {
+    wait_for("tom's certificate is reported as expiring", PATIENCE, || {
         let problems = problems_of(&fleet, "tom")?;
         let is_his = problems.iter().any(|one| one.id == "your-certificate-ends");
         is_his.then_some(()).ok_or(format!("{problems:?}"))
@@ -141,7 +141,7 @@ fn a_server_that_is_down_is_told_while_another_returns_and_over_reloads() {
     fleet.apply_everywhere(1, &checked(&fleet, &[8101, 8102, 8103]));
     let client = fleet.client();
     client.run(&["server", "drain", "app/s1"]).expect_code(0);
-    wait_for("it is drained everywhere", PATIENCE, || {
+    wait_for("the server is drained on all nodes", PATIENCE, || {
         let servers = client.run(&["servers", "app"]);
         let drained = servers.stdout.contains("DRAIN") && !servers.stdout.contains("DOWN");
         drained.then_some(()).ok_or(servers.to_string())
@@ -242,7 +242,7 @@ fn haproxies_that_end_hang_or_are_old_are_told_with_what_helps() {
     let mut last = 0;
     for _ in 0..3 {
         // One that is being started is none yet.
-        last = wait_for("another HAProxy serves", PATIENCE, || {
+        last = wait_for("a new HAProxy process is up", PATIENCE, || {
             let status = fleet.status_of(1)?;
             let haproxy = status.nodes.first().and_then(|node| node.haproxy.as_ref());
             let serving = haproxy.filter(|one| one.health() == Health::Up && one.pid != last);

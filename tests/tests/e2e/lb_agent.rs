@@ -232,7 +232,7 @@ fn a_fleet_answers_for_all_its_load_balancers_or_not_at_all() {
         format!("{LOCAL}/getBackends?scope=fleet"),
     );
     let wait = |url: &str, server: &str, words: &str| {
-        wait_for("a server's state", PATIENCE, || {
+        wait_for("the server has the expected state", PATIENCE, || {
             let answer = curl(&fleet, 1, &[url]);
             match state_of(&answer, server).starts_with(words) {
                 true => Ok(()),
@@ -259,7 +259,7 @@ fn a_fleet_answers_for_all_its_load_balancers_or_not_at_all() {
     drained.expect_code(0);
     wait(&whole, "i-1", "DRAIN");
     fleet.stop(3);
-    let missing = wait_for("an answer without a node", PATIENCE, || {
+    let missing = wait_for("the fleet scope reports the missing node", PATIENCE, || {
         let answer = curl(&fleet, 1, &[&whole]);
         if answer.0 == 503 {
             Ok(answer)
@@ -311,7 +311,7 @@ fn a_public_listener_wants_a_token_or_a_certificate() {
     let (lua, marker) = with_lua(&fleet, &first.replace("first", "lua"));
     assert_eq!(ask(&lua, &["-H", &token]), up_to_date());
     fleet.wait_served("lua");
-    assert!(marker.exists(), "who has a token may load code");
+    assert!(marker.exists(), "a token holder may load Lua code");
     let second = common(&fleet, "second", 8001);
     let admin = ["--cert", &pki("ada/cert.pem"), "--key", &pki("ada/key.pem")];
     assert_eq!(ask(&second, &admin), up_to_date());
@@ -342,8 +342,8 @@ fn a_node_keeps_a_configuration_of_its_own_until_it_is_told_to_follow_the_fleet(
     let own = configuration(&fleet, 2, "own", 8001);
     assert_eq!(post(&fleet, 2, &own, &[]), up_to_date());
     fleet.wait_served_by(&[2], "own");
-    let told = wait_for("another node hears of it", PATIENCE, || {
-        own_of(&fleet, 2, 1).ok_or("it has not")
+    let told = wait_for("another node learns of the local configuration", PATIENCE, || {
+        own_of(&fleet, 2, 1).ok_or("not reported yet")
     });
     assert_eq!(told.author, "node n2");
 
@@ -465,7 +465,7 @@ fn of_the_users_of_a_machine_root_and_named_ones_may_change_it_and_all_others_re
         stream.write_all(request.as_bytes()).expect("it is sent");
     });
     fleet.go_on(1);
-    let audit = wait_for("the refusal is noted", PATIENCE, || {
+    let audit = wait_for("the audit log records the rejection", PATIENCE, || {
         let audit = fleet.client().run(&["audit", "--output", "json"]);
         match audit.stdout.contains("which user calls cannot be told") {
             true => Ok(audit),

@@ -34,7 +34,7 @@ fn a_node_is_out_of_dns_and_forgotten_by_resolvers_before_it_leaves() {
     let ended = Instant::now();
     left.expect_code(0);
     published.wait_published(&published.others(leaver));
-    wait_until("its agent ends", PATIENCE, || {
+    wait_until("the agent exits", PATIENCE, || {
         !fleet.node(leaver).has_agent()
     });
     let batches = published.witness().batches();
@@ -53,7 +53,7 @@ fn a_node_is_out_of_dns_and_forgotten_by_resolvers_before_it_leaves() {
     let waited = ended.saturating_duration_since(*gone_from_dns);
     assert!(
         waited >= TTL,
-        "it left {waited:?} after its record did: {sets:#?}"
+        "the node left {waited:?} after its record was removed: {sets:#?}"
     );
     let status = fleet.status_of(leader).expect("it answers");
     assert!(status.nodes.iter().all(|node| node.id != id), "{status:#?}");
@@ -83,7 +83,7 @@ fn a_node_that_takes_its_haproxy_along_waits_for_the_clients_there() {
 
     let left = client.run(&["node", "leave", id, "--stop-haproxy"]);
     left.expect_code(0);
-    wait_for("its HAProxy and its agent end", PATIENCE, || {
+    wait_for("HAProxy and the agent exit", PATIENCE, || {
         let haproxies = fleet.node(leaver).haproxies();
         match haproxies.is_empty() && !fleet.node(leaver).has_agent() {
             true => Ok(()),
@@ -112,7 +112,7 @@ fn a_node_leaves_a_fleet_that_another_version_leads() {
         let id = fleet.node(number).id();
         let left = fleet.client_of(leader).run(&["node", "leave", id, "--now"]);
         left.expect_code(0);
-        wait_until("its agent ends", PATIENCE, || {
+        wait_until("the agent exits", PATIENCE, || {
             !fleet.node(number).has_agent()
         });
         let status = fleet.status_of(leader).expect("it answers");

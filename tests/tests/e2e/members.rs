@@ -44,7 +44,7 @@ fn reason<'a>(status: &'a v1::FleetStatus, id: &str) -> Option<&'a str> {
 
 /// The exit status of an agent that ends by itself.
 fn wait_ended(fleet: &Fleet, number: usize) -> Option<i32> {
-    wait_for("an agent ends by itself", PATIENCE, || {
+    wait_for("the agent exits", PATIENCE, || {
         let ended = fleet
             .node(number)
             .with_agent(hafleet_tests::agent::Agent::ended);
@@ -61,7 +61,7 @@ fn a_leader_leaves_counts_no_more_and_joins_anew_when_it_is_started_again() {
     let leaver = fleet.leader();
     let name = id(&fleet, leaver);
     let others = fleet.but(&[leaver]);
-    let generation = wait_status(&fleet, leaver, "it answers", |_| true)
+    let generation = wait_status(&fleet, leaver, "the node responds", |_| true)
         .nodes
         .iter()
         .find(|node| node.id == name)
@@ -85,7 +85,7 @@ fn a_leader_leaves_counts_no_more_and_joins_anew_when_it_is_started_again() {
     fleet.assert_serves(leaver, "first");
     let next = fleet.leader_among(&others);
     assert_ne!(next, leaver);
-    let status = wait_status(&fleet, others[1], "it is gone", |status| {
+    let status = wait_status(&fleet, others[1], "the node has left", |status| {
         names(status).len() == 2 && status.majority == 2
     });
     assert_eq!(reason(&status, &name), Some("left"), "{status:#?}");
@@ -103,7 +103,7 @@ fn a_leader_leaves_counts_no_more_and_joins_anew_when_it_is_started_again() {
         .run(&["node", "leave", &second, "--now"])
         .expect_code(0);
     assert_eq!(wait_ended(&fleet, others[1]), Some(0));
-    let status = wait_status(&fleet, last, "it is alone", |status| status.majority == 1);
+    let status = wait_status(&fleet, last, "the quorum is one node", |status| status.majority == 1);
     assert_eq!(names(&status).len(), 1);
     fleet.leader_among(&[last]);
     fleet.apply(last, &fleet.spec("alone"));
@@ -116,7 +116,7 @@ fn a_leader_leaves_counts_no_more_and_joins_anew_when_it_is_started_again() {
     }
     fleet.restart(leaver);
     for number in fleet.numbers() {
-        wait_status(&fleet, number, "all are in the fleet again", |status| {
+        wait_status(&fleet, number, "all nodes have rejoined", |status| {
             let all = status
                 .nodes
                 .iter()
@@ -124,7 +124,7 @@ fn a_leader_leaves_counts_no_more_and_joins_anew_when_it_is_started_again() {
             all && names(status).len() == 3 && status.majority == 2 && status.removed.is_empty()
         });
     }
-    let status = wait_status(&fleet, last, "it answers", |_| true);
+    let status = wait_status(&fleet, last, "the node responds", |_| true);
     let again = status.nodes.iter().find(|node| node.id == name);
     assert!(
         again.map(|node| node.generation) > generation,
@@ -149,7 +149,7 @@ fn a_dead_node_is_forgotten_and_is_taken_in_again_when_it_comes_back() {
 
     fleet.kill_agent(dead);
     for number in &others {
-        wait_status(&fleet, *number, "its death is seen", |status| {
+        wait_status(&fleet, *number, "the node is reported dead", |status| {
             let node = status.nodes.iter().find(|node| node.id == name);
             node.is_some_and(|node| node.liveness() == Liveness::Dead)
         });
@@ -166,7 +166,7 @@ fn a_dead_node_is_forgotten_and_is_taken_in_again_when_it_comes_back() {
     let again = client.run(&["node", "forget", &name]).expect_code(0);
     assert!(again.stdout.contains("already"), "{again}");
     for number in &others {
-        let status = wait_status(&fleet, *number, "it counts no more", |status| {
+        let status = wait_status(&fleet, *number, "the node is removed", |status| {
             names(status).len() == 2
         });
         let removed = &status.removed[0];
@@ -182,7 +182,7 @@ fn a_dead_node_is_forgotten_and_is_taken_in_again_when_it_comes_back() {
     let revision = fleet.apply(others[0], &fleet.spec("second"));
     fleet.node(dead).start_agent();
     fleet.wait_converged(&revision);
-    let status = wait_status(&fleet, others[1], "it is taken in", |status| {
+    let status = wait_status(&fleet, others[1], "the node has rejoined", |status| {
         names(status).len() == 3 && status.removed.is_empty()
     });
     assert!(status.nodes.iter().all(|node| !node.removed), "{status:#?}");
@@ -196,7 +196,7 @@ fn two_halves_that_forget_each_other_by_force_become_one_fleet_again() {
     fleet.cut_all();
     for (number, other) in [(1, 2), (2, 1)] {
         let name = id(&fleet, other);
-        wait_status(&fleet, number, "the other is dead", |status| {
+        wait_status(&fleet, number, "the other node is reported dead", |status| {
             let node = status.nodes.iter().find(|node| node.id == name);
             node.is_some_and(|node| node.liveness() == Liveness::Dead)
         });
@@ -206,19 +206,19 @@ fn two_halves_that_forget_each_other_by_force_become_one_fleet_again() {
         refused.expect_complaint(&["1 of 2 known nodes", "--force-without-majority"]);
         let words = ["node", "forget", &name, "--force-without-majority"];
         client.run(&words).expect_code(0);
-        wait_status(&fleet, number, "it is alone", |status| status.majority == 1);
+        wait_status(&fleet, number, "the quorum is one node", |status| status.majority == 1);
         let marker = format!("half-{number}");
         fleet.apply(number, &fleet.spec(&marker));
     }
     fleet.heal_all();
     for number in [1, 2] {
-        wait_status(&fleet, number, "both count again", |status| {
+        wait_status(&fleet, number, "both nodes are members again", |status| {
             status.majority == 2 && status.removed.is_empty() && names(status).len() == 2
         });
     }
     let leader = fleet.leader();
     // Both wrote: one of the two is a conflict, which somebody looks at and lets be.
-    let lost = wait_status(&fleet, leader, "the loser is kept", |status| {
+    let lost = wait_status(&fleet, leader, "the losing revision is listed as a conflict", |status| {
         !status.conflicts.is_empty()
     });
     let lost = &lost.conflicts[0].revision;
@@ -227,7 +227,7 @@ fn two_halves_that_forget_each_other_by_force_become_one_fleet_again() {
     // The other half may have promised its vote to a leader of its own a moment ago, and gets the write a little later.
     assert!(matches!(dismissed.code, Some(0 | 3)), "{dismissed}");
     for number in [1, 2] {
-        wait_status(&fleet, number, "it is dismissed", |status| {
+        wait_status(&fleet, number, "the conflict is dismissed", |status| {
             status.conflicts.is_empty()
         });
         let client = fleet.client_of(number);
@@ -272,7 +272,7 @@ fn a_witness_gives_two_nodes_a_majority_and_serves_nobody() {
     fleet.wait_served_by(&[1, 2], "next");
     assert_ne!(fleet.current(1), revision);
     assert!(fleet.node(3).haproxies().is_empty());
-    let status = wait_status(&fleet, 1, "it answers", |_| true);
+    let status = wait_status(&fleet, 1, "the node responds", |_| true);
     let witnesses: Vec<_> = status.nodes.iter().map(|node| node.witness).collect();
     assert_eq!(witnesses, [false, false, true]);
     assert_eq!(status.majority, 2);
@@ -287,12 +287,12 @@ fn a_witness_gives_two_nodes_a_majority_and_serves_nobody() {
     // A machine is cut off: the other one and the witness are the majority, and the one that is alone is none.
     fleet.cut(1);
     fleet.leader_among(&[2, 3]);
-    wait_status(&fleet, 2, "the cut is seen", |status| {
+    wait_status(&fleet, 2, "the partition is detected", |status| {
         status.nodes[0].liveness() == Liveness::Dead
     });
     let revision = fleet.apply(2, &fleet.spec("majority"));
     fleet.wait_applied(&[2], &revision);
-    wait_status(&fleet, 1, "it is alone", |status| {
+    wait_status(&fleet, 1, "node 1 is isolated", |status| {
         status.nodes[1..]
             .iter()
             .all(|node| node.liveness() == Liveness::Dead)
@@ -319,7 +319,7 @@ fn a_witness_gives_two_nodes_a_majority_and_serves_nobody() {
     fleet.wait_applied(&[1, 2], &revision);
     fleet.kill_agent(1);
     fleet.kill_agent(2);
-    wait_status(&fleet, 3, "they are gone", |status| {
+    wait_status(&fleet, 3, "both load balancers are reported dead", |status| {
         status.nodes[..2]
             .iter()
             .all(|node| node.liveness() == Liveness::Dead)
@@ -340,13 +340,13 @@ fn the_dead_are_kept_for_as_long_as_they_are_told_and_only_a_majority_removes_th
         })
         .start();
     fleet.kill_agent(3);
-    let status = wait_status(&fleet, 1, "it is removed", |status| {
+    let status = wait_status(&fleet, 1, "the dead node is removed", |status| {
         names(status).len() == 2
     });
     assert_eq!(reason(&status, "n3"), Some("expired"), "{status:#?}");
     // Of the two that are left, one is no majority: it keeps counting the other.
     fleet.kill_agent(2);
-    wait_status(&fleet, 1, "the other is dead", |status| {
+    wait_status(&fleet, 1, "the other node is reported dead", |status| {
         status
             .nodes
             .iter()
@@ -357,10 +357,10 @@ fn the_dead_are_kept_for_as_long_as_they_are_told_and_only_a_majority_removes_th
         .node(1)
         .wait_logged("there is no majority, without which nobody is removed");
     let begun = std::time::Instant::now();
-    wait_until("the time of the dead is over twice", PATIENCE, || {
+    wait_until("twice the retention has elapsed", PATIENCE, || {
         begun.elapsed() > Duration::from_secs(8)
     });
-    let status = wait_status(&fleet, 1, "it answers", |_| true);
+    let status = wait_status(&fleet, 1, "the node responds", |_| true);
     assert_eq!(
         (names(&status).len(), status.majority),
         (2, 2),
@@ -402,7 +402,7 @@ fn a_node_whose_instance_is_terminated_is_forgotten_and_an_error_is_no_terminati
     }
     fleet.wait_formed();
     metadata.tell(fleet.node(3).address(), "instance-id", &instances[2]);
-    wait_status(&fleet, 1, "all say which instance they are", |status| {
+    wait_status(&fleet, 1, "all nodes report their instance", |status| {
         let said = status.nodes.iter().map(|node| node.instance.clone());
         let wanted = instances.iter().map(|id| format!("eu-west-1/{id}"));
         said.eq(wanted)
@@ -420,10 +420,10 @@ fn a_node_whose_instance_is_terminated_is_forgotten_and_an_error_is_no_terminati
     fleet
         .node(leader)
         .wait_logged("whether instances are terminated is not known");
-    let status = wait_status(&fleet, leader, "it answers", |_| true);
+    let status = wait_status(&fleet, leader, "the node responds", |_| true);
     assert_eq!(names(&status).len(), 3, "{status:#?}");
     cloud.mend();
-    let status = wait_status(&fleet, leader, "it is forgotten", |status| {
+    let status = wait_status(&fleet, leader, "the terminated node is removed", |status| {
         names(status).len() == 2
     });
     assert_eq!(reason(&status, &name), Some("terminated"), "{status:#?}");
@@ -448,7 +448,7 @@ fn all_nodes_start_again_with_seeds_and_without() {
         fleet.wait_formed();
         fleet.wait_converged(&revision);
         fleet.assert_serves(1, "second");
-        let status = wait_status(&fleet, 1, "it answers", |_| true);
+        let status = wait_status(&fleet, 1, "the node responds", |_| true);
         assert_eq!(
             (status.majority, status.unmet_seeds.len()),
             (2, 0),
@@ -463,7 +463,7 @@ fn all_nodes_start_again_with_seeds_and_without() {
 fn seeds_that_were_never_met_are_shown_and_count() {
     let fleet = Fleet::builder().prepare();
     fleet.node(1).start_agent();
-    let status = wait_status(&fleet, 1, "its seeds are seen to be missing", |status| {
+    let status = wait_status(&fleet, 1, "the unreached seeds are reported", |status| {
         status.unmet_seeds.len() == 2
     });
     assert_eq!(status.majority, 2);
@@ -472,7 +472,7 @@ fn seeds_that_were_never_met_are_shown_and_count() {
     let people = fleet.client_of(1).run(&["status"]).expect_code(0);
     assert!(people.stdout.contains("seeds   never met"), "{people}");
     fleet.node(2).start_agent();
-    wait_status(&fleet, 1, "two of three are a majority", |status| {
+    wait_status(&fleet, 1, "two of three nodes form a quorum", |status| {
         status.unmet_seeds.is_empty() && names(status).len() == 2
     });
 }

@@ -23,7 +23,7 @@ fn state(machine: &Existing) -> String {
 
 /// Waits until the fleet has seen the node's HAProxy serve.
 fn wait_up(machine: &Existing) {
-    wait_for("the fleet knows it", PATIENCE, || {
+    wait_for("status reports HAProxy as up", PATIENCE, || {
         let status = machine.hafleet(&["status"]);
         match status.code == Some(0) && status.text.contains(" up 2.") {
             true => Ok(()),
@@ -104,7 +104,7 @@ fn a_server_stays_in_maintenance_however_it_can_be_learned() {
     ready
         .expect_code(0)
         .expect(&["site/site2 is back in service;"]);
-    wait_until("it is back", PATIENCE, || state(&machine) == "UP");
+    wait_until("the server is up", PATIENCE, || state(&machine) == "UP");
     machine
         .hafleet(&["adopt", "--merge", "--yes"])
         .expect_code(0);
@@ -134,7 +134,7 @@ fn a_server_stays_in_maintenance_however_it_can_be_learned() {
 fn an_init_scripts_haproxy_is_taken_over_under_load() {
     const SCRIPT: &str = "/etc/init.d/haproxy";
     if !Path::new(SCRIPT).exists() {
-        eprintln!("left out: {SCRIPT} is not there");
+        eprintln!("skipped: {SCRIPT} does not exist");
         return;
     }
     let site = Site::new();
@@ -229,7 +229,7 @@ fn a_link_to_a_managed_file_with_relative_names_stays_one() {
     fs::write(&there, &own).expect("a file");
     machine.systemd.order(&["reload", "haproxy.service"]);
     let begun = Instant::now();
-    wait_for("hafleet's file is there again", PATIENCE, || {
+    wait_for("the generated file is restored", PATIENCE, || {
         let status = machine.hafleet(&["status"]).text;
         assert!(
             status.contains(" up 2."),

@@ -22,7 +22,7 @@ fn eighty_columns_are_enough_and_cut_nothing() {
     );
     let revision = fleet.apply_everywhere(1, &spec);
     let words = "Layer4 connection problem: Connection refused";
-    wait_for("a server is down, and it is a problem", PATIENCE, || {
+    wait_for("status reports the down server", PATIENCE, || {
         let servers = fleet.client().run(&["servers"]).stdout;
         let status = fleet.client().run(&["status"]).stdout;
         let is_told = servers.contains(words) && status.contains("broken-since-yesterday");

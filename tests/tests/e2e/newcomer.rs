@@ -175,7 +175,7 @@ fn three_load_balancers_that_serve_become_a_fleet() {
     for machine in machines.iter().chain([&lb4]) {
         site.wait_served(machine);
     }
-    wait_for("the fleet is whole", PATIENCE, || {
+    wait_for("all nodes are live and no server is down", PATIENCE, || {
         let status = lb1.hafleet(&["status"]);
         match status.text.contains("4 of 4 live") && !status.text.contains("is down") {
             true => Ok(()),
@@ -186,7 +186,7 @@ fn three_load_balancers_that_serve_become_a_fleet() {
 
     eprintln!("{}", typed.text);
     eprintln!(
-        "{} commands, {:?} of {:?} in them",
+        "{} commands took {:?} of {:?} in total",
         typed.commands.len(),
         typed.took,
         begun.elapsed()
@@ -204,7 +204,7 @@ fn three_load_balancers_that_serve_become_a_fleet() {
             .split_once(" rollback ")
             .map_or(command.as_str(), |(begin, _)| begin);
         let at = rest.find(command);
-        let at = at.unwrap_or_else(|| panic!("{PAGE} lacks `{command}` there"));
+        let at = at.unwrap_or_else(|| panic!("{PAGE} lacks `{command}` at this position"));
         rest = &rest[at + command.len()..];
     }
 }

@@ -23,7 +23,7 @@ fn pki(fleet: &Fleet, directory: &Path, words: &[&str]) -> Finished {
 fn wait_out(fleet: &Fleet, person: &str) {
     for number in fleet.numbers() {
         wait_until(
-            "a person who is revoked is let in nowhere",
+            "the node rejects the revoked user",
             PATIENCE,
             || {
                 let refused = fleet.client_as(person, &[number]).run(&["status"]);
@@ -73,7 +73,7 @@ fn two_copies_of_an_authority_revoke_together_and_neither_loses_anybody() {
     }
     // After a restart too.
     fleet.restart(2);
-    wait_until("an agent is back", PATIENCE, || fleet.status_of(2).is_ok());
+    wait_until("the agent has restarted", PATIENCE, || fleet.status_of(2).is_ok());
     for person in ["eve", "mallory", "trudy"] {
         wait_out(&fleet, person);
     }
@@ -103,7 +103,7 @@ fn push(term: u64, body: &str) -> Vec<u8> {
 fn a_new_node_takes_nothing_from_one_that_the_fleet_has_thrown_out() {
     let fleet = Fleet::builder().nodes(4).prepare();
     (1..=3).for_each(|number| fleet.node(number).start_agent());
-    wait_until("three nodes are a fleet", PATIENCE, || {
+    wait_until("three nodes form a fleet", PATIENCE, || {
         fleet.client_of(1).apply(&fleet.spec("first"), &[]).code == Some(0)
     });
     let revision = fleet.current(1);
@@ -129,7 +129,7 @@ fn a_new_node_takes_nothing_from_one_that_the_fleet_has_thrown_out() {
     let term = leadership.unwrap_or_default().term + 1;
     let wanted = push(term, &fleet.spec("theirs"));
     newcomer.start_agent();
-    wait_for("the new node answers the outcast", PATIENCE, || {
+    wait_for("the new node defers the revoked node's write", PATIENCE, || {
         let answer = outcast.call(
             newcomer,
             "/hafleet.v1.Peer/StoreDocument",
@@ -143,7 +143,7 @@ fn a_new_node_takes_nothing_from_one_that_the_fleet_has_thrown_out() {
     // It goes on calling while the node learns of it, and gets nothing in between either.
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            wait_until("the outcast is refused there as well", PATIENCE, || {
+            wait_until("the new node rejects the revoked node", PATIENCE, || {
                 let path = "/hafleet.v1.Peer/StoreDocument";
                 let refused = outcast.call(newcomer, path, vec![wanted.clone()]);
                 let refused = refused.expect_err("nobody takes what an outcast hands over");
@@ -174,7 +174,7 @@ fn a_node_that_was_down_when_another_was_thrown_out_takes_nothing_from_it_either
     let wanted = push(term, &fleet.spec("theirs"));
 
     fleet.node(2).start_agent();
-    wait_until("the outcast is refused", PATIENCE, || {
+    wait_until("the revoked node is rejected", PATIENCE, || {
         let path = "/hafleet.v1.Peer/StoreDocument";
         let refused = outcast.call(fleet.node(2), path, vec![wanted.clone()]);
         let refused = refused.expect_err("nobody takes what an outcast hands over");

@@ -131,7 +131,7 @@ fn servers_drain_and_come_back_on_all_nodes_without_a_reload_and_without_a_failu
     ask(&fleet, follower, &["weight", "app/s8103"]);
     assert_served_from(&fleet, &servers);
     load.stop_whole();
-    assert_eq!(haproxies(&fleet), before, "nobody was reloaded");
+    assert_eq!(haproxies(&fleet), before, "no HAProxy was reloaded");
     assert!(overrides(&fleet, follower).servers.is_empty());
     assert_no_drift(&fleet);
     let again = fleet.client().run(&["server", "ready", "app/s8101"]);
@@ -150,7 +150,7 @@ fn what_is_asked_outlives_reloads_and_restarts_of_agents_and_of_haproxy() {
     let before = haproxies(&fleet);
     fleet.apply_everywhere(1, &spec("second", &servers));
     fleet.wait_served("second");
-    wait_for("old processes have ended", PATIENCE, || {
+    wait_for("the old processes have exited", PATIENCE, || {
         let now = haproxies(&fleet);
         let is_new = now.iter().all(|process| !before.contains(process));
         is_new.then_some(()).ok_or_else(|| format!("{now:?}"))
@@ -218,7 +218,7 @@ fn servers_that_stand_in_a_configuration_of_haproxys_own_are_asked_too() {
     ask(&fleet, follower, &["drain", "app/s8101"]);
     ask(&fleet, follower, &["maint", "app/s8102", "-m", "disks"]);
     assert_served_from(&fleet, &servers[2..]);
-    assert_eq!(haproxies(&fleet), before, "nobody was reloaded");
+    assert_eq!(haproxies(&fleet), before, "no HAProxy was reloaded");
     assert_no_drift(&fleet);
 
     let weight = fleet.client().run(&["server", "weight", "app/s8103", "5"]);
@@ -251,7 +251,7 @@ fn what_is_asked_for_a_while_is_over_by_itself_also_without_a_majority() {
     assert_served_from(&fleet, &servers[1..]);
     fleet.wait_served_from(&fleet.numbers(), &servers);
     assert!(overrides(&fleet, 1).servers.is_empty());
-    wait_for("the leader takes it out", PATIENCE, || {
+    wait_for("the leader removes the expired override", PATIENCE, || {
         let revision = overrides(&fleet, 2).revision.unwrap_or_default();
         let is_later = revision.revision != held && revision.author.contains("expiry");
         is_later
@@ -268,7 +268,7 @@ fn what_is_asked_for_a_while_is_over_by_itself_also_without_a_majority() {
         }
     }
     fleet.wait_served_from(&[last], &servers);
-    assert_eq!(haproxies(&fleet), before, "nobody was reloaded");
+    assert_eq!(haproxies(&fleet), before, "no HAProxy was reloaded");
 }
 
 /// How far each node's clock is ahead of the others', as node `number` sees it; those that are apart.
@@ -292,7 +292,7 @@ fn what_is_asked_for_a_while_lasts_as_long_where_a_clock_is_wrong() {
 
     // Everybody hears of it.
     let id = fleet.node(wrong).id();
-    wait_for("the clocks are compared", PATIENCE, || {
+    wait_for("the clock skew is reported", PATIENCE, || {
         match clocks(&fleet, leader)?.as_slice() {
             [(node, ahead)] if node == id && (7_190..7_210).contains(ahead) => Ok(()),
             other => Err(format!("{other:?}")),
@@ -340,7 +340,7 @@ fn nodes_are_drained_and_shown_so_and_serve_on() {
     let drained = client.run(&["node", "drain", "n2", "--for", "2h", "-m", "kernel"]);
     let drained = drained.expect_code(0);
     assert!(drained.stdout.contains("n2 is drained until"), "{drained}");
-    wait_for("all nodes know", PATIENCE, || {
+    wait_for("all nodes report the drain", PATIENCE, || {
         for number in fleet.numbers() {
             let status = fleet.status_of(number)?;
             let is_drained = |node: &v1::NodeStatus| node.drained.is_some();

@@ -123,7 +123,7 @@ fn who_is_out_after_a_restart_is_told_so_and_led_back_in() {
     let inside = fleet.scratch().new_path("inside");
     thread::scope(|scope| {
         let driven = scope.spawn(|| drive(&fleet, "come_back", &inside));
-        wait_until("somebody is in", 2 * PATIENCE, || {
+        wait_until("the browser has signed in", 2 * PATIENCE, || {
             inside.exists() || driven.is_finished()
         });
         fleet.restart(1);

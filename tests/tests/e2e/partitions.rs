@@ -106,7 +106,7 @@ fn partition_repeatedly(partition: Partition) {
         let isolated = address(fleet, leader);
         let first_write = wait_for("the successor writes", PATIENCE, || {
             let last = route53.last().filter(|batch| batch.from != isolated);
-            last.map(|batch| batch.answered).ok_or("it has not")
+            last.map(|batch| batch.answered).ok_or("no write yet")
         });
 
         let duration = if round % 5 == 0 {

@@ -33,7 +33,7 @@ fn node_of(client: &Client<'_>, id: &str) -> Option<v1::NodeStatus> {
 /// The certificate that the agent of node `number` shows, as it says itself.
 fn certificate_of(fleet: &Fleet, number: usize) -> v1::NodeCertificate {
     let id = fleet.node(number).id().to_owned();
-    wait_for("an agent tells of its certificate", PATIENCE, || {
+    wait_for("the agent reports its certificate", PATIENCE, || {
         let node = node_of(&fleet.client_of(number), &id);
         node.and_then(|node| node.certificate).ok_or("none yet")
     })
@@ -42,7 +42,7 @@ fn certificate_of(fleet: &Fleet, number: usize) -> v1::NodeCertificate {
 fn wait_dead(fleet: &Fleet, by: &[usize], number: usize) {
     let id = fleet.node(number).id().to_owned();
     for witness in by {
-        wait_until("a node is dead to another", PATIENCE, || {
+        wait_until("the node is reported dead", PATIENCE, || {
             let node = node_of(&fleet.client_of(*witness), &id);
             node.is_some_and(|node| node.liveness() == node_status::Liveness::Dead)
         });
@@ -75,7 +75,7 @@ fn certificates_are_renewed_under_a_running_fleet() {
     // Whoever still shows an old one, in an open connection too, is out from here on.
     let serials: Vec<_> = old.iter().flat_map(|old| ["--serial", old]).collect();
     pki(&fleet, &[&["revoke", "--publish"], &serials[..]].concat()).expect_code(0);
-    wait_until("all nodes have the list", PATIENCE, || {
+    wait_until("all nodes have the revocation list", PATIENCE, || {
         let status = fleet.client().status();
         status.is_ok_and(|status| {
             let mut nodes = status.nodes.iter();
@@ -84,7 +84,7 @@ fn certificates_are_renewed_under_a_running_fleet() {
     });
     fleet.wait_formed();
     fleet.apply_everywhere(2, &fleet.spec("second"));
-    assert!(agents().eq(before), "no agent was started again");
+    assert!(agents().eq(before), "no agent was restarted");
 
     // The certificate of another node is not taken, and said to be wrong.
     let identity = fleet.node(1).settings().identity.clone();
@@ -92,7 +92,7 @@ fn certificates_are_renewed_under_a_running_fleet() {
     let own = fs::read(identity.join("cert.pem")).expect("a certificate");
     let other = fleet.node(2).settings().identity.join("cert.pem");
     fs::copy(other, identity.join("cert.pem")).expect("a copy");
-    wait_until("wrong files are told of", PATIENCE, || {
+    wait_until("the wrong certificate is reported", PATIENCE, || {
         certificate_of(&fleet, 1).error.contains("cert.pem")
     });
     assert_eq!(certificate_of(&fleet, 1).serial, good);
@@ -100,7 +100,7 @@ fn certificates_are_renewed_under_a_running_fleet() {
     assert!(shown.stdout.contains("n1: certificate: "), "{shown}");
     fs::write(identity.join("cert.pem"), own).expect("the certificate again");
     wait_until(
-        "files that are right again are no trouble",
+        "the certificate error clears",
         PATIENCE,
         || certificate_of(&fleet, 1).error.is_empty(),
     );
@@ -128,7 +128,7 @@ fn an_expired_certificate_is_refused_and_both_sides_say_so() {
     for file in ["key.pem", "cert.pem"] {
         fs::copy(short.join(file), identity.join(file)).expect("a copy");
     }
-    let ending = wait_for("the short-lived certificate is shown", PATIENCE, || {
+    let ending = wait_for("the certificate is reported as expiring", PATIENCE, || {
         let shown = certificate_of(&fleet, 2);
         if shown.ending {
             Ok(shown)
@@ -181,7 +181,7 @@ fn whoever_is_revoked_leaves_and_stays_out() {
         .wait_logged("refused us: the certificate has been revoked");
     let wait_refused = |number: usize| {
         wait_until(
-            "a person who is revoked is let in nowhere",
+            "the node rejects the revoked user",
             PATIENCE,
             || {
                 let refused = eve(&[number]);
@@ -198,7 +198,7 @@ fn whoever_is_revoked_leaves_and_stays_out() {
     fleet.restart(3);
     fleet.restart(1);
     wait_until(
-        "an agent that was started again has the list",
+        "the restarted agent has the revocation list",
         PATIENCE,
         || {
             let refused = eve(&[1]);
@@ -315,7 +315,7 @@ fn agents_hold_everybody_to_their_role_and_note_who_tried_what() {
     assert_eq!(
         applied.len(),
         2,
-        "by whom it was asked, and by the leader: {applied:?}"
+        "expected one record from the receiving node and one from the leader: {applied:?}"
     );
     for record in applied {
         assert_eq!(record.caller, "ada (admin)");

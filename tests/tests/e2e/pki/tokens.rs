@@ -53,7 +53,7 @@ fn three_and_one_to_join() -> Fleet {
         .prepare();
     (1..=3).for_each(|number| fleet.node(number).start_agent());
     wait_until(
-        "three nodes know each other and two issuers",
+        "three nodes form a fleet with two intermediate CAs",
         PATIENCE,
         || {
             fleet.client_of(3).status().is_ok_and(|status| {
@@ -122,11 +122,11 @@ fn a_new_node_joins_by_a_token_and_renews_its_certificate_by_itself() {
     fleet.wait_formed();
     fleet.apply_everywhere(4, &fleet.spec("joined"));
     // The issuer's own end is near, and so is that of what it made. The other issuer makes one that lasts.
-    wait_until("a certificate that ends soon is renewed", PATIENCE, || {
+    wait_until("the expiring certificate is renewed", PATIENCE, || {
         let certificate = certificate_of(&fleet, 4);
         certificate.serial != first && !certificate.ending && certificate.error.is_empty()
     });
-    assert_ne!(serial(&identity), first, "it is kept for the next start");
+    assert_ne!(serial(&identity), first, "the renewed certificate is saved");
 
     // The token was good once. Its secret is nowhere.
     let again = join(&fleet, &token, &out(&fleet, "again"), &[]);
@@ -252,7 +252,7 @@ fn a_token_that_is_not_good_is_refused_with_the_reason() {
         change(&|token| token.secret = hafleet_model::secrets::Confidential::new("x"));
     refuse(&other_secret, &[], 3, "does not know the token");
     let of = |token: &str| token.parse::<JoinToken>().expect("a token");
-    wait_until("a token has expired", PATIENCE, || {
+    wait_until("the token has expired", PATIENCE, || {
         jiff::Timestamp::now() > of(&expired).expires_at
     });
     refuse(&expired, &[], 3, "the token expired at");
@@ -266,7 +266,7 @@ fn a_token_that_is_not_good_is_refused_with_the_reason() {
     none.expect_refusal(1, &[&id]);
 
     // Whoever goes on like that is not listened to for a while, whatever the token; and then it is good still.
-    wait_until("no more tokens are looked at", PATIENCE, || {
+    wait_until("the source is rate-limited", PATIENCE, || {
         let refused = join(&fleet, &other_secret, &out(&fleet, "refused"), &[]);
         assert!(matches!(refused.code, Some(1 | 3)), "{refused}");
         refused
@@ -275,7 +275,7 @@ fn a_token_that_is_not_good_is_refused_with_the_reason() {
     });
     let refused = join(&fleet, &good, &out(&fleet, "refused"), &[]);
     refused.expect_refusal(1, &["10 a minute", "try again"]);
-    wait_until("tokens are looked at again", PATIENCE, || {
+    wait_until("the rate limit has expired", PATIENCE, || {
         let joined = join(&fleet, &good, &out(&fleet, "n4"), &[]);
         joined.code == Some(0) || {
             assert!(joined.stderr.contains("too many tokens"), "{joined}");
