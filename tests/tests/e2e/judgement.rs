@@ -1,4 +1,4 @@
-//! What clients notice is in status, in the same words for everybody, and goes when its cause does.
+//! Problems in `hafleet status`: faults that affect clients are reported, and clear when their cause is fixed.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -15,23 +15,23 @@ use hafleet_tests::process::Process;
 use hafleet_tests::{Fleet, wait_for};
 use rustix::process::Signal;
 
-/// The problems that `person` is told of, but for information.
-fn problems_of(fleet: &Fleet, person: &str) -> Result<Vec<v1::Problem>, String> {
-    let status = fleet.client_as(person, &fleet.numbers()).status()?;
+/// Returns the problems above the information level that `user` sees.
+fn problems_of(fleet: &Fleet, user: &str) -> Result<Vec<v1::Problem>, String> {
+    let status = fleet.client_as(user, &fleet.numbers()).status()?;
     let problems = status.problems.into_iter();
     Ok(problems
         .filter(|problem| problem.level() > Level::Information)
         .collect())
 }
 
-/// Waits until there is a problem `id` of which `is_it` holds.
+/// Waits for a problem with `id` that satisfies `predicate`.
 #[track_caller]
-fn wait_problem(fleet: &Fleet, id: &str, is_it: impl Fn(&v1::Problem) -> bool) -> v1::Problem {
+fn wait_problem(fleet: &Fleet, id: &str, predicate: impl Fn(&v1::Problem) -> bool) -> v1::Problem {
     wait_for(id, PATIENCE, || {
         let problems = problems_of(fleet, "ada")?;
-        let mut all = problems.iter();
-        let found = all.find(|problem| problem.id == id && is_it(problem));
-        found.cloned().ok_or(format!("{problems:#?}"))
+        let mut candidates = problems.iter();
+        let matching = candidates.find(|problem| problem.id == id && predicate(problem));
+        matching.cloned().ok_or(format!("{problems:#?}"))
     })
 }
 
@@ -45,7 +45,7 @@ fn wait_well(fleet: &Fleet) {
     });
 }
 
-/// A spec with servers `s1` and so on at `ports` outside, that are checked often.
+/// Returns a spec with one server per port (`s1`, `s2`, …) and fast health checks.
 fn checked(fleet: &Fleet, ports: &[u16]) -> String {
     let outside = fleet.outside_address();
     let servers = ports.iter().enumerate().map(|(index, port)| {
@@ -59,53 +59,53 @@ fn checked(fleet: &Fleet, ports: &[u16]) -> String {
     )
 }
 
-/// Somebody whose certificate is good for half a minute.
+/// Issues the viewer `tom` a certificate that is valid for 30 seconds.
 fn visitor(fleet: &Fleet) {
-    let authority = fleet.authority().directory();
+    let ca_directory = fleet.authority().directory();
     let mut command = Command::new(hafleet());
     command.args(["pki", "issue", "--person", "tom", "--role", "viewer"]);
     command
         .args(["--valid-for", "30s", "--authority"])
-        .arg(&authority);
-    command.arg("--out").arg(authority.with_file_name("tom"));
+        .arg(&ca_directory);
+    command.arg("--out").arg(ca_directory.with_file_name("tom"));
     let output = command.output().expect("the command runs");
     assert!(output.status.success(), "{output:?}");
 }
 
 #[test]
 #[ignore = "needs root"]
-fn certificates_that_clients_refuse_are_told_wherever_they_come_from() {
+fn reports_invalid_managed_and_node_local_certificates() {
     let fleet = Fleet::builder().start();
     let directory = |name: &str| fleet.scratch().directory(name);
-    let kept = Certificate::make(directory("kept"), "www.example.com", "ec:prime256v1");
-    let own = Certificate::make(directory("own"), "old.example.com", "ec:prime256v1");
-    let ended = own.expired();
+    let managed = Certificate::make(directory("kept"), "www.example.com", "ec:prime256v1");
+    let local = Certificate::make(directory("own"), "old.example.com", "ec:prime256v1");
+    let expired = local.expired();
     let read = |file: &str| fs::read_to_string(file).expect("a file of ours");
-    let on_nodes = |pem: &str| {
+    let write_on_nodes = |pem: &str| {
         for number in fleet.numbers() {
             let home = &fleet.node(number).settings().home;
             fs::write(home.join("certificates/own.pem"), pem).expect("a file of the node's");
         }
     };
-    on_nodes(&(read(&ended) + &read(&own.file("chain.pem")) + &read(&own.file("key.pem"))));
+    write_on_nodes(&(read(&expired) + &read(&local.file("chain.pem")) + &read(&local.file("key.pem"))));
     let client = fleet.client();
-    let put = |file: &str, more: &[&str]| {
-        let (key, chain) = (kept.file("key.pem"), kept.file("chain.pem"));
-        let words = ["certificate", "put", "www.pem", file, &key, &chain];
-        client.run(&[&words, more].concat()).expect_code(0);
+    let put = |file: &str, extra_args: &[&str]| {
+        let (key, chain) = (managed.file("key.pem"), managed.file("chain.pem"));
+        let args = ["certificate", "put", "www.pem", file, &key, &chain];
+        client.run(&[&args, extra_args].concat()).expect_code(0);
     };
-    put(&kept.expired(), &["--allow-expired"]);
+    put(&managed.expired(), &["--allow-expired"]);
     let _servers = fleet.start_servers([8101]);
     let binds = "binds: [{address: node, port: 8443, tls: {certificates: [www.pem, own.pem]}}]\n  routes:\n  \
                  - {host: api.example.com, backend: app}\n  - {host: www.example.com, backend: app}";
-    let plain = "binds: [{address: node, port: 8080}]";
-    let spec = checked(&fleet, &[8101]).replace(plain, binds);
+    let plain_bind = "binds: [{address: node, port: 8080}]";
+    let spec = checked(&fleet, &[8101]).replace(plain_bind, binds);
     fleet.apply_everywhere(1, &spec);
 
     for name in ["www.pem", "own.pem"] {
-        let everywhere =
+        let is_on_all_nodes =
             |problem: &v1::Problem| problem.subject == name && problem.node_ids.len() == 3;
-        let problem = wait_problem(&fleet, "certificate-ends", everywhere);
+        let problem = wait_problem(&fleet, "certificate-ends", is_on_all_nodes);
         assert_eq!(problem.level(), Level::Critical, "{problem:?}");
     }
     let problem = wait_problem(&fleet, "certificate-without-name", |_| true);
@@ -116,26 +116,26 @@ fn certificates_that_clients_refuse_are_told_wherever_they_come_from() {
     client.run(&["check", "health"]).expect_code(2);
     client.run(&["check", "certificates"]).expect_code(2);
 
-    put(&kept.file("cert.pem"), &[]);
-    on_nodes(&own.pem());
-    let named = spec.replace("  - {host: api.example.com, backend: app}\n", "");
-    fleet.apply(1, &named);
+    put(&managed.file("cert.pem"), &[]);
+    write_on_nodes(&local.pem());
+    let without_api_route = spec.replace("  - {host: api.example.com, backend: app}\n", "");
+    fleet.apply(1, &without_api_route);
     wait_well(&fleet);
     client.run(&["check", "certificates"]).expect_code(0);
 
-    // Whoever has a certificate that ends soon is told, and nobody else.
+    // An expiring client certificate is reported only to its holder.
     visitor(&fleet);
     wait_for("tom's certificate is reported as expiring", PATIENCE, || {
         let problems = problems_of(&fleet, "tom")?;
-        let is_his = problems.iter().any(|one| one.id == "your-certificate-ends");
-        is_his.then_some(()).ok_or(format!("{problems:?}"))
+        let is_reported = problems.iter().any(|problem| problem.id == "your-certificate-ends");
+        is_reported.then_some(()).ok_or(format!("{problems:?}"))
     });
     wait_well(&fleet);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_server_that_is_down_is_told_while_another_returns_and_over_reloads() {
+fn down_server_is_reported_across_undrains_and_reloads() {
     let fleet = Fleet::builder().start();
     let mut servers = fleet.start_servers([8101, 8102, 8103]);
     fleet.apply_everywhere(1, &checked(&fleet, &[8101, 8102, 8103]));
@@ -146,7 +146,7 @@ fn a_server_that_is_down_is_told_while_another_returns_and_over_reloads() {
         let drained = servers.stdout.contains("DRAIN") && !servers.stdout.contains("DOWN");
         drained.then_some(()).ok_or(servers.to_string())
     });
-    // Meanwhile the agents have looked at two of three, which is as it should be.
+    // The agents now sample two of three servers in service, which is expected and raises no problem.
     while_it_lasts(Instant::now(), Duration::from_secs(6), || {
         let problems = problems_of(&fleet, "ada");
         assert!(problems.as_ref().is_ok_and(Vec::is_empty), "{problems:#?}");
@@ -157,7 +157,8 @@ fn a_server_that_is_down_is_told_while_another_returns_and_over_reloads() {
         problem.sentence == "s3 of app is DOWN on all load balancers (2 of 3 up)"
     };
     let before = wait_problem(&fleet, "server-down", is_s3);
-    // A spec of the same second may have brought it about: HAProxy counts whole seconds, and clocks differ.
+    // A spec applied in the same second could be blamed for the problem, because HAProxy counts whole seconds and
+    // clocks differ. Wait until that is ruled out.
     while_it_lasts(Instant::now(), Duration::from_secs(3), || {
         let problems = problems_of(&fleet, "ada");
         assert!(problems.is_ok_and(|all| all.iter().any(is_s3)));
@@ -174,46 +175,46 @@ fn a_server_that_is_down_is_told_while_another_returns_and_over_reloads() {
     assert!(!after.cause.contains(&revision), "{after:?}");
 }
 
-/// A copy of HAProxy's program in `home`, which the test may replace.
+/// Returns a copy of the HAProxy binary in `home`, which the test may replace.
 fn copy_of_haproxy(home: &Path) -> PathBuf {
-    let program = home.join("bin/haproxy");
-    if !program.exists() {
+    let binary = home.join("bin/haproxy");
+    if !binary.exists() {
         fs::create_dir_all(home.join("bin")).expect("a directory");
-        fs::copy("/usr/sbin/haproxy", &program).expect("HAProxy is installed");
+        fs::copy("/usr/sbin/haproxy", &binary).expect("HAProxy is installed");
     }
-    program
+    binary
 }
 
-/// Puts a program in the place of `program` that says it is of the next version, as a package does.
-fn upgrade(program: &Path) {
-    let answer = Command::new(program).arg("-v").output().expect("it runs");
-    let answer = String::from_utf8_lossy(&answer.stdout).into_owned();
-    let version = answer.split_whitespace().nth(2).expect("a version");
-    let mut next = version.as_bytes().to_vec();
-    let last = next.last_mut().expect("a word");
-    *last = if *last == b'9' { b'8' } else { b'9' };
-    let mut bytes = fs::read(program).expect("a program");
-    let places: Vec<_> = bytes
+/// Replaces `binary` with a copy that reports another version, as a package upgrade does.
+fn upgrade(binary: &Path) {
+    let output = Command::new(binary).arg("-v").output().expect("it runs");
+    let output = String::from_utf8_lossy(&output.stdout).into_owned();
+    let version = output.split_whitespace().nth(2).expect("a version");
+    let mut next_version = version.as_bytes().to_vec();
+    let last_byte = next_version.last_mut().expect("a word");
+    *last_byte = if *last_byte == b'9' { b'8' } else { b'9' };
+    let mut bytes = fs::read(binary).expect("a program");
+    let offsets: Vec<_> = bytes
         .windows(version.len())
         .enumerate()
-        .filter(|(_, found)| *found == version.as_bytes())
-        .map(|(at, _)| at)
+        .filter(|(_, window)| *window == version.as_bytes())
+        .map(|(offset, _)| offset)
         .collect();
-    for at in places {
-        bytes[at..at + next.len()].copy_from_slice(&next);
+    for offset in offsets {
+        bytes[offset..offset + next_version.len()].copy_from_slice(&next_version);
     }
-    let new = program.with_extension("new");
-    fs::write(&new, bytes).expect("a file");
-    fs::set_permissions(&new, fs::Permissions::from_mode(0o755)).expect("a program");
-    fs::rename(&new, program).expect("a program in its place");
+    let temporary = binary.with_extension("new");
+    fs::write(&temporary, bytes).expect("a file");
+    fs::set_permissions(&temporary, fs::Permissions::from_mode(0o755)).expect("a program");
+    fs::rename(&temporary, binary).expect("a program in its place");
 }
 
 #[test]
 #[ignore = "needs root"]
-fn haproxies_that_end_hang_or_are_old_are_told_with_what_helps() {
+fn reports_outdated_hung_and_crashing_haproxy_with_a_remedy() {
     let fleet = Fleet::builder().nodes(1).settings(|settings| {
-        let program = copy_of_haproxy(&settings.home);
-        settings.haproxy.push(format!("binary = {program:?}"));
+        let binary = copy_of_haproxy(&settings.home);
+        settings.haproxy.push(format!("binary = {binary:?}"));
     });
     let fleet = fleet.start();
     let _servers = fleet.start_servers([8101]);
@@ -239,16 +240,16 @@ fn haproxies_that_end_hang_or_are_old_are_told_with_what_helps() {
     stopped.signal(Signal::CONT);
     wait_well(&fleet);
 
-    let mut last = 0;
+    let mut last_pid = 0;
     for _ in 0..3 {
-        // One that is being started is none yet.
-        last = wait_for("a new HAProxy process is up", PATIENCE, || {
+        // Wait for the new process to be up; one that is still starting does not count.
+        last_pid = wait_for("a new HAProxy process is up", PATIENCE, || {
             let status = fleet.status_of(1)?;
             let haproxy = status.nodes.first().and_then(|node| node.haproxy.as_ref());
-            let serving = haproxy.filter(|one| one.health() == Health::Up && one.pid != last);
-            serving.map(|one| one.pid).ok_or(format!("{haproxy:?}"))
+            let serving = haproxy.filter(|haproxy| haproxy.health() == Health::Up && haproxy.pid != last_pid);
+            serving.map(|haproxy| haproxy.pid).ok_or(format!("{haproxy:?}"))
         });
-        let process = Process::find(last);
+        let process = Process::find(last_pid);
         process.expect("it serves").signal(Signal::SEGV);
     }
     let problem = wait_problem(&fleet, "haproxy-ends", |_| true);
@@ -258,7 +259,7 @@ fn haproxies_that_end_hang_or_are_old_are_told_with_what_helps() {
 
 #[test]
 #[ignore = "needs root"]
-fn an_outage_is_not_put_down_to_a_spec_that_left_the_backend_alone() {
+fn outage_is_not_blamed_on_an_unrelated_change() {
     let fleet = Fleet::builder().start();
     let servers = fleet.start_servers([8101]);
     let spec = checked(&fleet, &[8101]);

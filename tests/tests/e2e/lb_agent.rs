@@ -1,4 +1,4 @@
-//! Callers of an older program, lb-agent, before a fleet on real HAProxy.
+//! The lb-agent compatibility API, called as lb-agent's clients call it, on a fleet with real HAProxy.
 
 use std::fs;
 use std::io::Write as _;
@@ -18,14 +18,15 @@ use serde_json::Value;
 const LOCAL: &str = "http://127.0.0.1:6666";
 const TOKEN: &str = "a-token-that-is-long-enough-for-this";
 
-/// A fleet whose agents listen for callers of lb-agent as `part` says; `{pki}` stands for where certificates are.
-fn listening(nodes: u8, part: &'static str) -> Fleet {
+/// Starts a fleet with `section` appended to `[lb_agent]` in the agent configuration. `{pki}` stands for the
+/// certificate directory and `{address}` for the node's address.
+fn listening(nodes: u8, section: &'static str) -> Fleet {
     let builder = Fleet::builder().nodes(nodes).settings(move |settings| {
         let pki = settings.identity.parent().expect("a directory").display();
-        let part = part.replace("{pki}", &pki.to_string());
+        let section = section.replace("{pki}", &pki.to_string());
         let address = settings.address.to_string();
-        let part = part.replace("{address}", &address);
-        settings.parts = vec![format!("[lb_agent]\ndefault_backend = \"app\"\n{part}")];
+        let section = section.replace("{address}", &address);
+        settings.parts = vec![format!("[lb_agent]\ndefault_backend = \"app\"\n{section}")];
     });
     let fleet = builder.prepare();
     fleet.authority().person("vic", "viewer");
@@ -40,28 +41,28 @@ fn listening(nodes: u8, part: &'static str) -> Fleet {
     fleet
 }
 
-/// A configuration that marks its answers with `marker`.
+/// Returns a haproxy.cfg for node `number` that adds `marker` to its responses.
 fn configuration(fleet: &Fleet, number: usize, marker: &str, port: u16) -> String {
-    let (own, servers) = (fleet.node(number).address(), fleet.outside_address());
+    let (node_address, server_address) = (fleet.node(number).address(), fleet.outside_address());
     format!(
         "defaults\n    mode http\n    timeout connect 5s\n    timeout client 30s\n    timeout server 30s\n\
-         frontend web\n    bind {own}:8080\n    default_backend app\n    http-response set-header {MARKER} {marker}\n\
-         backend app\n    server i-1 {servers}:{port} check inter 200ms\n    server web2 {servers}:8002\n"
+         frontend web\n    bind {node_address}:8080\n    default_backend app\n    http-response set-header {MARKER} {marker}\n\
+         backend app\n    server i-1 {server_address}:{port} check inter 200ms\n    server web2 {server_address}:8002\n"
     )
 }
 
-/// The same for all nodes of a fleet.
+/// Like [`node_config`], but binds all addresses, so that it works on every node.
 fn common(fleet: &Fleet, marker: &str, port: u16) -> String {
-    let own = fleet.node(1).address().to_string();
-    configuration(fleet, 1, marker, port).replace(&own, "*")
+    let node_address = fleet.node(1).address().to_string();
+    configuration(fleet, 1, marker, port).replace(&node_address, "*")
 }
 
-/// Runs curl on node `number`; its status and JSON.
+/// Runs curl on node `number`, and returns the HTTP status and the JSON body.
 fn curl(fleet: &Fleet, number: usize, arguments: &[&str]) -> (u16, Value) {
     asked(fleet, number, Command::new("curl"), arguments)
 }
 
-/// The same by `command`, which is curl or runs it.
+/// Like [`curl`], but with a `command` that is curl or a wrapper around it.
 fn asked(fleet: &Fleet, number: usize, mut command: Command, arguments: &[&str]) -> (u16, Value) {
     let client = Client {
         namespace: Some(fleet.node(number).namespace()),
@@ -79,25 +80,26 @@ fn asked(fleet: &Fleet, number: usize, mut command: Command, arguments: &[&str])
     (status.parse().expect("a status"), body)
 }
 
-/// Posts `configuration` to node `number`.
-fn post(fleet: &Fleet, number: usize, configuration: &str, more: &[&str]) -> (u16, Value) {
-    let file = fleet.scratch().file("posted.cfg", configuration);
+/// Posts `config` to node `number`, at `/reloadHaproxy` unless `extra_args` contains a URL.
+fn post(fleet: &Fleet, number: usize, config: &str, extra_args: &[&str]) -> (u16, Value) {
+    let file = fleet.scratch().file("posted.cfg", config);
     let body = format!("@{}", file.display());
     let mut arguments = vec!["--data-binary", &body];
-    arguments.extend(more);
-    if !more.iter().any(|word| word.starts_with("http")) {
+    arguments.extend(extra_args);
+    if !extra_args.iter().any(|argument| argument.starts_with("http")) {
         arguments.push("http://127.0.0.1:6666/reloadHaproxy");
     }
     curl(fleet, number, &arguments)
 }
 
-/// The same with Lua that only leaves a marker when it is loaded outside of a check.
-fn with_lua(fleet: &Fleet, configuration: &str) -> (String, PathBuf) {
+/// Adds a Lua script to `config`, and returns the result and the path of a marker file. The script can create that file
+/// only when it is loaded outside the check sandbox.
+fn with_lua(fleet: &Fleet, config: &str) -> (String, PathBuf) {
     let marker = fleet.scratch().path().join("loaded");
     let text = format!("local file = io.open({marker:?}, 'w')\nif file then file:close() end\n");
     let script = fleet.scratch().file("marker.lua", &text);
     let load = format!("global\n    lua-load {}\ndefaults\n", script.display());
-    (configuration.replacen("defaults\n", &load, 1), marker)
+    (config.replacen("defaults\n", &load, 1), marker)
 }
 
 fn up_to_date() -> (u16, Value) {
@@ -105,36 +107,36 @@ fn up_to_date() -> (u16, Value) {
     (200, message)
 }
 
-fn error_of(answer: &(u16, Value)) -> &str {
-    answer.1["error"].as_str().unwrap_or_default()
+fn error_of(response: &(u16, Value)) -> &str {
+    response.1["error"].as_str().unwrap_or_default()
 }
 
-/// What the agent of node `number` says that it runs in place of the fleet's spec.
-fn own_of(fleet: &Fleet, number: usize, seen_from: usize) -> Option<v1::OwnConfiguration> {
-    let status = fleet.status_of(seen_from).expect("a status");
+/// Returns the node-local configuration of node `number`, as reported by node `observer`.
+fn own_of(fleet: &Fleet, number: usize, observer: usize) -> Option<v1::OwnConfiguration> {
+    let status = fleet.status_of(observer).expect("a status");
     let id = fleet.node(number).id();
     let node = status.nodes.into_iter().find(|node| node.id == id);
     node.and_then(|node| node.own_configuration)
 }
 
-fn state_of(answer: &(u16, Value), server: &str) -> String {
-    let servers = answer.1["message"].as_array().cloned().unwrap_or_default();
-    let found = servers.iter().find(|item| item["instance_id"] == server);
-    let words = found.map(|found| format!("{}: {}", found["state"], found["description"]));
-    words.unwrap_or_default().replace('"', "")
+fn state_of(response: &(u16, Value), server: &str) -> String {
+    let servers = response.1["message"].as_array().cloned().unwrap_or_default();
+    let entry = servers.iter().find(|item| item["instance_id"] == server);
+    let state = entry.map(|entry| format!("{}: {}", entry["state"], entry["description"]));
+    state.unwrap_or_default().replace('"', "")
 }
 
 #[test]
 #[ignore = "needs root"]
-fn requests_calls_it_as_it_called_lb_agent() {
+fn python_requests_client_works_unchanged() {
     let Some(python) = python() else {
         return;
     };
-    let part = "default_backend = \"scaling_nodes\"\ncertificate = \"{pki}/ada/cert.pem\"";
+    let section = "default_backend = \"scaling_nodes\"\ncertificate = \"{pki}/ada/cert.pem\"";
     let fleet = Fleet::builder().settings(move |settings| {
         let pki = settings.identity.parent().expect("a directory").display();
-        let part = part.replace("{pki}", &pki.to_string());
-        settings.parts = vec![format!("[lb_agent]\n{part}")];
+        let section = section.replace("{pki}", &pki.to_string());
+        settings.parts = vec![format!("[lb_agent]\n{section}")];
     });
     let fleet = fleet.start();
     let number = fleet.follower();
@@ -143,14 +145,14 @@ fn requests_calls_it_as_it_called_lb_agent() {
         ..fleet.client()
     };
     let servers = fleet.outside_address();
-    let mut drive = Command::new(&python);
-    drive
+    let mut command = Command::new(&python);
+    command
         .arg("-B")
         .arg(repository().join("tests/python/test_lb_agent.py"));
-    drive
+    command
         .env("PORT", "8080")
         .env("SERVERS", format!("{servers}:8001,{servers}:8002"));
-    let finished = client.finish(drive).expect_code(0);
+    let finished = client.finish(command).expect_code(0);
     assert!(finished.stderr.contains("Ran 5 tests"), "{finished}");
     let spec = fleet
         .status_of(number)
@@ -168,7 +170,7 @@ fn requests_calls_it_as_it_called_lb_agent() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_configuration_becomes_the_fleets_and_a_bad_one_changes_nothing() {
+fn posted_config_becomes_the_spec_unless_invalid() {
     let fleet = listening(
         3,
         "certificate = \"{pki}/ada/cert.pem\"\nonly_prefix = \"i-\"",
@@ -179,21 +181,21 @@ fn a_configuration_becomes_the_fleets_and_a_bad_one_changes_nothing() {
     fleet.wait_served("first");
     let revision = fleet.current(number);
 
-    let bad = post(
+    let invalid = post(
         &fleet,
         number,
         &first.replace("mode http", "mood http"),
         &[],
     );
     assert!(
-        bad.0 == 400 && error_of(&bad).contains("line 2: unknown keyword 'mood'"),
-        "{bad:?}"
+        invalid.0 == 400 && error_of(&invalid).contains("line 2: unknown keyword 'mood'"),
+        "{invalid:?}"
     );
-    let old = "frontend main *:80\n  default_backend app\nbackend app\n";
-    let old = post(&fleet, number, old, &[]);
+    let obsolete = "frontend main *:80\n  default_backend app\nbackend app\n";
+    let obsolete = post(&fleet, number, obsolete, &[]);
     assert!(
-        old.0 == 400 && error_of(&old).contains("use the 'bind' keyword"),
-        "{old:?}"
+        obsolete.0 == 400 && error_of(&obsolete).contains("use the 'bind' keyword"),
+        "{obsolete:?}"
     );
     let empty = post(&fleet, number, "", &[]);
     assert!(
@@ -208,10 +210,10 @@ fn a_configuration_becomes_the_fleets_and_a_bad_one_changes_nothing() {
     assert_eq!(post(&fleet, number, &large, &chunked), up_to_date());
     fleet.wait_served("large");
 
-    let (status, answer) = curl(&fleet, number, &["-X", "PUT", &format!("{LOCAL}/reload")]);
-    assert_eq!(status, 405, "{answer}");
-    let (status, answer) = curl(&fleet, number, &[&format!("{LOCAL}/stats")]);
-    assert_eq!(status, 404, "{answer}");
+    let (status, body) = curl(&fleet, number, &["-X", "PUT", &format!("{LOCAL}/reload")]);
+    assert_eq!(status, 405, "{body}");
+    let (status, body) = curl(&fleet, number, &[&format!("{LOCAL}/stats")]);
+    assert_eq!(status, 404, "{body}");
     let audit = fleet
         .client_of(number)
         .run(&["audit", "--output", "json"])
@@ -221,76 +223,76 @@ fn a_configuration_becomes_the_fleets_and_a_bad_one_changes_nothing() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_fleet_answers_for_all_its_load_balancers_or_not_at_all() {
+fn fleet_scope_needs_a_response_from_every_node() {
     let fleet = listening(3, "certificate = \"{pki}/ada/cert.pem\"");
     assert_eq!(
         post(&fleet, 1, &common(&fleet, "first", 8001), &[]),
         up_to_date()
     );
-    let (node, whole) = (
+    let (node_url, fleet_url) = (
         format!("{LOCAL}/getBackends"),
         format!("{LOCAL}/getBackends?scope=fleet"),
     );
-    let wait = |url: &str, server: &str, words: &str| {
+    let wait_state = |url: &str, server: &str, prefix: &str| {
         wait_for("the server has the expected state", PATIENCE, || {
-            let answer = curl(&fleet, 1, &[url]);
-            match state_of(&answer, server).starts_with(words) {
+            let response = curl(&fleet, 1, &[url]);
+            match state_of(&response, server).starts_with(prefix) {
                 true => Ok(()),
-                false => Err(format!("{words}: {answer:?}")),
+                false => Err(format!("{prefix}: {response:?}")),
             }
         });
     };
-    wait(&node, "i-1", "UP: Layer4 check passed");
-    wait(&whole, "i-1", "UP: Layer4 check passed");
-    wait(&whole, "web2", "no check: ");
+    wait_state(&node_url, "i-1", "UP: Layer4 check passed");
+    wait_state(&fleet_url, "i-1", "UP: Layer4 check passed");
+    wait_state(&fleet_url, "web2", "no check: ");
 
-    // What node 2 alone does not reach is in service nowhere.
+    // A server that only node 2 cannot reach is reported as down in the fleet scope.
     fleet
         .network()
         .cut(fleet.node(2).address(), fleet.outside_address());
-    wait(&whole, "i-1", "DOWN: n2: ");
-    wait(&node, "i-1", "UP: ");
+    wait_state(&fleet_url, "i-1", "DOWN: n2: ");
+    wait_state(&node_url, "i-1", "UP: ");
     fleet
         .network()
         .heal(fleet.node(2).address(), fleet.outside_address());
-    wait(&whole, "i-1", "UP: Layer4 check passed");
+    wait_state(&fleet_url, "i-1", "UP: Layer4 check passed");
 
     let drained = fleet.client().run(&["server", "drain", "app/i-1"]);
     drained.expect_code(0);
-    wait(&whole, "i-1", "DRAIN");
+    wait_state(&fleet_url, "i-1", "DRAIN");
     fleet.stop(3);
-    let missing = wait_for("the fleet scope reports the missing node", PATIENCE, || {
-        let answer = curl(&fleet, 1, &[&whole]);
-        if answer.0 == 503 {
-            Ok(answer)
+    let unavailable = wait_for("the fleet scope reports the missing node", PATIENCE, || {
+        let response = curl(&fleet, 1, &[&fleet_url]);
+        if response.0 == 503 {
+            Ok(response)
         } else {
-            Err(format!("{answer:?}"))
+            Err(format!("{response:?}"))
         }
     });
-    assert!(error_of(&missing).contains("n3: "), "{missing:?}");
-    assert_eq!(curl(&fleet, 1, &[&node]).0, 200);
+    assert!(error_of(&unavailable).contains("n3: "), "{unavailable:?}");
+    assert_eq!(curl(&fleet, 1, &[&node_url]).0, 200);
     fleet.go_on(3);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_public_listener_wants_a_token_or_a_certificate() {
-    let part = "listen = \"{address}:6666\"\ntls = true\ntokens = [\n\
+fn public_listener_requires_a_token_or_certificate() {
+    let section = "listen = \"{address}:6666\"\ntls = true\ntokens = [\n\
                 { file = \"{pki}/token\", certificate = \"{pki}/ada/cert.pem\" },\n]";
-    let fleet = listening(1, part);
+    let fleet = listening(1, section);
     let pki = fleet.authority().directory();
     let pki = |file: &str| pki.with_file_name(file).display().to_string();
     let url = format!("https://{}:6666/reload", fleet.node(1).address());
     let first = common(&fleet, "first", 8001);
-    let trusting = ["--cacert", &pki("n1/ca.pem"), &url].map(str::to_owned);
-    let ask = |configuration: &str, more: &[&str]| {
-        let mut arguments: Vec<_> = trusting.iter().map(String::as_str).collect();
-        arguments.extend(more);
-        post(&fleet, 1, configuration, &arguments)
+    let tls_args = ["--cacert", &pki("n1/ca.pem"), &url].map(str::to_owned);
+    let send = |config: &str, extra_args: &[&str]| {
+        let mut arguments: Vec<_> = tls_args.iter().map(String::as_str).collect();
+        arguments.extend(extra_args);
+        post(&fleet, 1, config, &arguments)
     };
-    assert_eq!(ask(&first, &[]).0, 401);
+    assert_eq!(send(&first, &[]).0, 401);
     assert_eq!(
-        ask(
+        send(
             &first,
             &["-H", "Authorization: Bearer nobody-knows-this-one"]
         )
@@ -298,7 +300,7 @@ fn a_public_listener_wants_a_token_or_a_certificate() {
         401
     );
     let viewer = ["--cert", &pki("vic/cert.pem"), "--key", &pki("vic/key.pem")];
-    let denied = ask(&first, &viewer);
+    let denied = send(&first, &viewer);
     assert!(
         denied.0 == 403 && error_of(&denied).contains("the role admin"),
         "{denied:?}"
@@ -306,48 +308,48 @@ fn a_public_listener_wants_a_token_or_a_certificate() {
     assert_eq!(fleet.current(1), "", "nothing was changed");
 
     let token = format!("Authorization: Bearer {TOKEN}");
-    assert_eq!(ask(&first, &["-H", &token]), up_to_date());
+    assert_eq!(send(&first, &["-H", &token]), up_to_date());
     fleet.wait_served("first");
     let (lua, marker) = with_lua(&fleet, &first.replace("first", "lua"));
-    assert_eq!(ask(&lua, &["-H", &token]), up_to_date());
+    assert_eq!(send(&lua, &["-H", &token]), up_to_date());
     fleet.wait_served("lua");
     assert!(marker.exists(), "a token holder may load Lua code");
     let second = common(&fleet, "second", 8001);
     let admin = ["--cert", &pki("ada/cert.pem"), "--key", &pki("ada/key.pem")];
-    assert_eq!(ask(&second, &admin), up_to_date());
+    assert_eq!(send(&second, &admin), up_to_date());
     fleet.wait_served("second");
 
-    let bare = fleet.node(1).settings().clone();
-    let mut bare = bare;
-    bare.parts = vec![format!(
+    let insecure = fleet.node(1).settings().clone();
+    let mut insecure = insecure;
+    insecure.parts = vec![format!(
         "[lb_agent]\ndefault_backend = \"app\"\nlisten = \"{}:6666\"",
-        bare.address
+        insecure.address
     )];
-    bare.home = fleet.scratch().directory("bare");
-    bare.write();
+    insecure.home = fleet.scratch().directory("bare");
+    insecure.write();
     let client = fleet.client_of(1);
-    let mut start = bare.command();
+    let mut start = insecure.command();
     start.arg("--check");
     client
         .finish(start)
         .expect_refusal(2, &["is not loopback", "lb_agent.tls = true"]);
-    let finished = client.finish(bare.command()).expect_code(2);
+    let finished = client.finish(insecure.command()).expect_code(2);
     assert!(finished.stderr.contains("is not loopback"), "{finished}");
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_node_keeps_a_configuration_of_its_own_until_it_is_told_to_follow_the_fleet() {
+fn node_keeps_its_local_config_until_follow_fleet() {
     let fleet = listening(3, "scope = \"node\"");
-    let own = configuration(&fleet, 2, "own", 8001);
-    assert_eq!(post(&fleet, 2, &own, &[]), up_to_date());
+    let config = configuration(&fleet, 2, "own", 8001);
+    assert_eq!(post(&fleet, 2, &config, &[]), up_to_date());
     fleet.wait_served_by(&[2], "own");
-    let told = wait_for("another node learns of the local configuration", PATIENCE, || {
+    let reported = wait_for("another node learns of the local configuration", PATIENCE, || {
         own_of(&fleet, 2, 1).ok_or("not reported yet")
     });
-    assert_eq!(told.author, "node n2");
+    assert_eq!(reported.author, "node n2");
 
-    // The fleet's spec goes everywhere else.
+    // All other nodes apply the fleet's spec.
     let spec = fleet.spec("fleet");
     let applied = fleet
         .client_of(1)
@@ -377,31 +379,31 @@ fn a_node_keeps_a_configuration_of_its_own_until_it_is_told_to_follow_the_fleet(
         "{check}"
     );
 
-    let bad = post(&fleet, 2, &own.replace("mode http", "mood http"), &[]);
-    assert_eq!(bad.0, 400, "{bad:?}");
-    // Valid on paper, and HAProxy cannot listen there.
-    let foreign = own.replace(&fleet.node(2).address().to_string(), "192.0.2.77");
-    let refused = post(&fleet, 2, &foreign, &[]);
+    let invalid = post(&fleet, 2, &config.replace("mode http", "mood http"), &[]);
+    assert_eq!(invalid.0, 400, "{invalid:?}");
+    // This configuration passes validation, but HAProxy cannot bind the address.
+    let unbindable = config.replace(&fleet.node(2).address().to_string(), "192.0.2.77");
+    let rejected = post(&fleet, 2, &unbindable, &[]);
     assert!(
-        refused.0 == 500 && error_of(&refused).contains("runs what it ran before"),
-        "{refused:?}"
+        rejected.0 == 500 && error_of(&rejected).contains("runs what it ran before"),
+        "{rejected:?}"
     );
     fleet.wait_served_by(&[2], "own");
 
     fleet.restart(2);
     fleet.wait_formed();
     fleet.wait_served_by(&[2], "own");
-    assert_eq!(own_of(&fleet, 2, 2).map(|own| own.since), Some(told.since));
-    let shown = fleet.client_of(1).run(&["nodes"]).expect_code(0);
-    let words = "n2: runs a configuration of its own, set by node n2";
-    assert!(shown.stdout.contains(words), "{shown}");
+    assert_eq!(own_of(&fleet, 2, 2).map(|config| config.since), Some(reported.since));
+    let nodes = fleet.client_of(1).run(&["nodes"]).expect_code(0);
+    let expected = "n2: runs a configuration of its own, set by node n2";
+    assert!(nodes.stdout.contains(expected), "{nodes}");
 
     let follow = ["node", "follow-fleet", "n2"];
-    let lost = "n2 loses a configuration of its own";
-    let answered = Terminal::answered(&fleet.client_of(1), &follow, lost, "n\n");
-    assert_eq!(answered, Some(3));
+    let warning = "n2 loses a configuration of its own";
+    let exit_code = Terminal::answered(&fleet.client_of(1), &follow, warning, "n\n");
+    assert_eq!(exit_code, Some(3));
     fleet.client_of(1).run(&follow).expect_code(0);
-    // Whoever waits for the next spec waits for this node, too.
+    // The change is visible immediately, so the next `apply --wait` also waits for this node.
     assert_eq!(own_of(&fleet, 2, 1), None);
     fleet.wait_served_by(&[2], "fleet");
     fleet.wait_converged(&fleet.current(1));
@@ -410,10 +412,10 @@ fn a_node_keeps_a_configuration_of_its_own_until_it_is_told_to_follow_the_fleet(
     fleet.wait_served_by(&[2], "fleet");
 }
 
-/// What the user `uid` of node 1's machine is answered who sends `configuration`.
-fn post_as(fleet: &Fleet, uid: u32, configuration: &str) -> (u16, Value) {
+/// Posts `config` to node 1 as the local user `uid`.
+fn post_as(fleet: &Fleet, uid: u32, config: &str) -> (u16, Value) {
     let url = format!("{LOCAL}/reload");
-    as_user(fleet, uid, &["--data-binary", configuration, &url])
+    as_user(fleet, uid, &["--data-binary", config, &url])
 }
 
 /// Runs curl on node 1 as the user `uid`.
@@ -426,25 +428,25 @@ fn as_user(fleet: &Fleet, uid: u32, arguments: &[&str]) -> (u16, Value) {
 
 #[test]
 #[ignore = "needs root"]
-fn of_the_users_of_a_machine_root_and_named_ones_may_change_it_and_all_others_read() {
-    // Debian's users of these names are 1 and 2.
+fn only_root_and_listed_local_users_may_write() {
+    // On Debian, `daemon` has UID 1 and `bin` has UID 2.
     let fleet = listening(
         1,
         "scope = \"node\"\nusers = [\"daemon\", \"no-such-user\"]",
     );
-    let configured = |marker: &str| configuration(&fleet, 1, marker, 8001);
-    assert_eq!(post_as(&fleet, 0, &configured("root")), up_to_date());
+    let config_with = |marker: &str| configuration(&fleet, 1, marker, 8001);
+    assert_eq!(post_as(&fleet, 0, &config_with("root")), up_to_date());
     fleet.wait_served("root");
-    assert_eq!(post_as(&fleet, 1, &configured("daemon")), up_to_date());
+    assert_eq!(post_as(&fleet, 1, &config_with("daemon")), up_to_date());
     fleet.wait_served("daemon");
-    for (uid, words) in [
+    for (uid, expected) in [
         (2, "this is bin, uid 2: write `users = [\"bin\"]`"),
         (65_534, "this is nobody, uid 65534, who may be anybody"),
     ] {
-        let refused = post_as(&fleet, uid, &configured("other"));
-        assert_eq!(refused.0, 403, "{refused:?}");
-        for words in [words, "lb_agent.tokens"] {
-            assert!(error_of(&refused).contains(words), "{words}: {refused:?}");
+        let rejected = post_as(&fleet, uid, &config_with("other"));
+        assert_eq!(rejected.0, 403, "{rejected:?}");
+        for expected in [expected, "lb_agent.tokens"] {
+            assert!(error_of(&rejected).contains(expected), "{expected}: {rejected:?}");
         }
         assert_eq!(
             as_user(&fleet, uid, &[&format!("{LOCAL}/getBackends")]).0,
@@ -452,13 +454,13 @@ fn of_the_users_of_a_machine_root_and_named_ones_may_change_it_and_all_others_re
         );
     }
 
-    // Who sends and closes before anybody looks is root's by the kernel's word. A whole request may never be heard then: one whose end
-    // is missing is.
+    // The kernel attributes a socket to root if its owner closes it before the agent inspects it. The agent might never
+    // process a complete request on such a socket, but it does process one whose body is truncated.
     fleet.stop(1);
-    let text = configured("closed");
+    let config = config_with("closed");
     let request = format!(
-        "POST /reload HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n{text}",
-        text.len() + 1
+        "POST /reload HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n{config}",
+        config.len() + 1
     );
     fleet.node(1).namespace().run(|| {
         let mut stream = TcpStream::connect("127.0.0.1:6666").expect("the kernel accepts");
@@ -491,29 +493,29 @@ fn of_the_users_of_a_machine_root_and_named_ones_may_change_it_and_all_others_re
 
 #[test]
 #[ignore = "needs root"]
-fn nothing_that_comes_through_haproxy_changes_anything() {
+fn writes_proxied_by_haproxy_are_rejected() {
     let fleet = listening(1, "scope = \"node\"");
-    let own = fleet.node(1).address();
-    // HAProxy stays root, so that the kernel says that root calls.
-    let open = format!(
-        "global\n    user root\n{}listen open\n    bind {own}:8081\n    server agent 127.0.0.1:6666\n",
+    let address = fleet.node(1).address();
+    // HAProxy keeps running as root, so the kernel reports root as the caller.
+    let proxy_config = format!(
+        "global\n    user root\n{}listen open\n    bind {address}:8081\n    server agent 127.0.0.1:6666\n",
         configuration(&fleet, 1, "first", 8001)
     );
-    assert_eq!(post(&fleet, 1, &open, &[]), up_to_date());
+    assert_eq!(post(&fleet, 1, &proxy_config, &[]), up_to_date());
     fleet.wait_served("first");
-    let through = |path: &str, more: &[&str]| {
-        let url = format!("http://{own}:8081{path}");
+    let via_haproxy = |path: &str, extra_args: &[&str]| {
+        let url = format!("http://{address}:8081{path}");
         let mut arguments = vec!["-H", "Host: 127.0.0.1:6666", &url];
-        arguments.extend(more);
+        arguments.extend(extra_args);
         asked(&fleet, 1, Command::new("curl"), &arguments)
     };
     let second = configuration(&fleet, 1, "second", 8001);
-    let refused = through("/reload", &["--data-binary", &second]);
+    let rejected = via_haproxy("/reload", &["--data-binary", &second]);
     assert!(
-        refused.0 == 403 && error_of(&refused).contains("comes through HAProxy"),
-        "{refused:?}"
+        rejected.0 == 403 && error_of(&rejected).contains("comes through HAProxy"),
+        "{rejected:?}"
     );
-    assert_eq!(through("/getBackends", &[]).0, 200);
+    assert_eq!(via_haproxy("/getBackends", &[]).0, 200);
     fleet.assert_serves(1, "first");
     assert_eq!(post(&fleet, 1, &second, &[]), up_to_date());
     fleet.wait_served("second");

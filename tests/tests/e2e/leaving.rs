@@ -1,4 +1,4 @@
-//! A node that leaves where names are published: no client is sent to it any more before it goes.
+//! `hafleet node leave` in a fleet with DNS records: clients stop being sent to the node before it leaves.
 
 use std::time::{Duration, Instant};
 
@@ -8,98 +8,98 @@ use hafleet_tests::machine::hafleet;
 use hafleet_tests::published::Published;
 use hafleet_tests::{Fleet, wait_for, wait_until};
 
-/// The records' TTL in [`Published::start`]: for so long resolvers remember.
+/// The TTL of the records that [`Published::start`] publishes.
 const TTL: Duration = Duration::from_secs(5);
 
 #[test]
 #[ignore = "needs root"]
-fn a_node_is_out_of_dns_and_forgotten_by_resolvers_before_it_leaves() {
+fn node_leaves_one_ttl_after_its_dns_removal() {
     let published = Published::start("");
     let fleet = &published.fleet;
-    let (leader, leaver) = (fleet.leader(), fleet.follower());
-    let id = fleet.node(leaver).id();
+    let (leader, leaving_node) = (fleet.leader(), fleet.follower());
+    let id = fleet.node(leaving_node).id();
     let client = fleet.client_of(leader);
 
-    // What the leader writes to Route53 does not get there: the node stays, drained, and the command says so.
+    // While the leader's Route53 writes are held, the node stays in the fleet, drained, and the command reports this.
     published.set(leader, Passage::BatchesHeld);
-    let late = client.run(&["node", "leave", id, "--wait", "3s"]);
-    let late = late.expect_code(4);
-    late.expect_complaint(&["drained", "--now", "hafleet node undrain"]);
-    assert!(fleet.node(leaver).has_agent());
+    let timed_out = client.run(&["node", "leave", id, "--wait", "3s"]);
+    let timed_out = timed_out.expect_code(4);
+    timed_out.expect_complaint(&["drained", "--now", "hafleet node undrain"]);
+    assert!(fleet.node(leaving_node).has_agent());
     let status = fleet.status_of(leader).expect("it answers");
     assert!(status.nodes.iter().any(|node| node.id == id), "{status:#?}");
     published.set(leader, Passage::Open);
 
     let left = client.run(&["node", "leave", id, "-m", "scaled in"]);
-    let ended = Instant::now();
+    let left_at = Instant::now();
     left.expect_code(0);
-    published.wait_published(&published.others(leaver));
+    published.wait_published(&published.others(leaving_node));
     wait_until("the agent exits", PATIENCE, || {
-        !fleet.node(leaver).has_agent()
+        !fleet.node(leaving_node).has_agent()
     });
     let batches = published.witness().batches();
-    let address = fleet.node(leaver).address().to_string();
+    let address = fleet.node(leaving_node).address().to_string();
     let sets: Vec<_> = batches
         .iter()
         .filter(|batch| batch.is_applied)
         .flat_map(|batch| batch.changes.iter().map(|change| (batch.answered, change)))
         .filter(|(_, change)| change.kind == "A" && change.action != "DELETE")
         .collect();
-    let last_with = sets
+    let last_with_node = sets
         .iter()
         .rposition(|(_, set)| set.values.contains(&address));
-    let without = sets.get(last_with.map_or(0, |last| last + 1));
-    let (gone_from_dns, _) = without.expect("a set without the node, and none with it after that");
-    let waited = ended.saturating_duration_since(*gone_from_dns);
+    let first_without_node = sets.get(last_with_node.map_or(0, |last| last + 1));
+    let (removed_at, _) = first_without_node.expect("a set without the node, and none with it after that");
+    let waited = left_at.saturating_duration_since(*removed_at);
     assert!(
         waited >= TTL,
         "the node left {waited:?} after its record was removed: {sets:#?}"
     );
     let status = fleet.status_of(leader).expect("it answers");
     assert!(status.nodes.iter().all(|node| node.id != id), "{status:#?}");
-    fleet.assert_serves(leaver, "first");
+    fleet.assert_serves(leaving_node, "first");
     published.witness().assert_fenced();
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_node_that_takes_its_haproxy_along_waits_for_the_clients_there() {
+fn leave_with_stop_haproxy_waits_for_open_connections() {
     let published = Published::start("");
     let fleet = &published.fleet;
-    let leaver = fleet.follower();
-    let id = fleet.node(leaver).id();
+    let leaving_node = fleet.follower();
+    let id = fleet.node(leaving_node).id();
     let client = fleet.client();
-    let kept = fleet
+    let connection = fleet
         .outside()
-        .run(|| std::net::TcpStream::connect(fleet.node(leaver).traffic()));
-    let kept = kept.expect("it serves");
+        .run(|| std::net::TcpStream::connect(fleet.node(leaving_node).traffic()));
+    let connection = connection.expect("it serves");
 
-    let late = client.run(&["node", "leave", id, "--stop-haproxy", "--wait", "8s"]);
-    let late = late.expect_code(4);
-    late.expect_complaint(&["1 connection is left", "it is in the fleet and drained"]);
-    assert!(fleet.node(leaver).has_agent());
-    assert_eq!(fleet.node(leaver).haproxies().len(), 1);
-    drop(kept);
+    let timed_out = client.run(&["node", "leave", id, "--stop-haproxy", "--wait", "8s"]);
+    let timed_out = timed_out.expect_code(4);
+    timed_out.expect_complaint(&["1 connection is left", "it is in the fleet and drained"]);
+    assert!(fleet.node(leaving_node).has_agent());
+    assert_eq!(fleet.node(leaving_node).haproxies().len(), 1);
+    drop(connection);
 
     let left = client.run(&["node", "leave", id, "--stop-haproxy"]);
     left.expect_code(0);
     wait_for("HAProxy and the agent exit", PATIENCE, || {
-        let haproxies = fleet.node(leaver).haproxies();
-        match haproxies.is_empty() && !fleet.node(leaver).has_agent() {
+        let haproxies = fleet.node(leaving_node).haproxies();
+        match haproxies.is_empty() && !fleet.node(leaving_node).has_agent() {
             true => Ok(()),
             false => Err(format!("{haproxies:?}")),
         }
     });
-    published.wait_published(&published.others(leaver));
-    for number in published.others(leaver) {
+    published.wait_published(&published.others(leaving_node));
+    for number in published.others(leaving_node) {
         fleet.assert_serves(number, "first");
     }
 }
 
-/// `make upgrade-test` has an earlier version for it.
+/// `make upgrade-test` supplies the previous version.
 #[test]
 #[ignore = "needs root"]
-fn a_node_leaves_a_fleet_that_another_version_leads() {
+fn node_leaves_a_mixed_version_fleet() {
     let fleet = Fleet::builder().of_previous_version().start();
     let upgrade = |number: usize| {
         let node = fleet.node(number);
@@ -126,7 +126,7 @@ fn a_node_leaves_a_fleet_that_another_version_leads() {
     assert_eq!(fleet.leader(), leader);
     leave(others[0], leader);
 
-    // The last one of the earlier version may lead until it leaves.
+    // The last node on the previous version may be the leader until it leaves.
     upgrade(leader);
     fleet.leader_among(&[leader, others[1]]);
     leave(others[1], leader);

@@ -1,4 +1,4 @@
-//! Who is in a fleet: nodes that leave, nodes that are forgotten and come back, witnesses, and agents that fall.
+//! Fleet membership: leaving, removal and rejoining of nodes, witnesses, seeds, and agent panics.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -14,15 +14,15 @@ fn id(fleet: &Fleet, number: usize) -> String {
     fleet.node(number).id().to_owned()
 }
 
-/// Waits until node `number` sees the fleet as it should be.
+/// Waits until the status of node `number` satisfies `condition`, and returns that status.
 #[track_caller]
 fn wait_status(
     fleet: &Fleet,
     number: usize,
-    what: &str,
+    description: &str,
     condition: impl Fn(&v1::FleetStatus) -> bool,
 ) -> v1::FleetStatus {
-    wait_for(what, PATIENCE, || {
+    wait_for(description, PATIENCE, || {
         let status = fleet.status_of(number)?;
         match condition(&status) {
             true => Ok(status),
@@ -42,13 +42,13 @@ fn reason<'a>(status: &'a v1::FleetStatus, id: &str) -> Option<&'a str> {
         .map(|removed| removed.reason.as_str())
 }
 
-/// The exit status of an agent that ends by itself.
+/// Waits until the agent of node `number` exits, and returns its exit code.
 fn wait_ended(fleet: &Fleet, number: usize) -> Option<i32> {
     wait_for("the agent exits", PATIENCE, || {
-        let ended = fleet
+        let exit_status = fleet
             .node(number)
             .with_agent(hafleet_tests::agent::Agent::ended);
-        ended
+        exit_status
             .map(|status| status.code())
             .ok_or_else(|| fleet.node(number).log_tail(20))
     })
@@ -56,20 +56,20 @@ fn wait_ended(fleet: &Fleet, number: usize) -> Option<i32> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_leader_leaves_counts_no_more_and_joins_anew_when_it_is_started_again() {
+fn leader_leaves_the_quorum_and_rejoins_on_restart() {
     let (fleet, _) = Fleet::serving();
-    let leaver = fleet.leader();
-    let name = id(&fleet, leaver);
-    let others = fleet.but(&[leaver]);
-    let generation = wait_status(&fleet, leaver, "the node responds", |_| true)
+    let leaving_node = fleet.leader();
+    let name = id(&fleet, leaving_node);
+    let others = fleet.but(&[leaving_node]);
+    let generation = wait_status(&fleet, leaving_node, "the node responds", |_| true)
         .nodes
         .iter()
         .find(|node| node.id == name)
         .map(|node| node.generation);
 
-    // Another node is asked, and has it leave.
+    // The command is sent to another node, which forwards it.
     let client = fleet.client_of(others[0]);
-    let words = [
+    let args = [
         "node",
         "leave",
         &name,
@@ -78,24 +78,24 @@ fn a_leader_leaves_counts_no_more_and_joins_anew_when_it_is_started_again() {
         "--output",
         "json",
     ];
-    let left = client.run(&words).expect_code(0);
+    let left = client.run(&args).expect_code(0);
     let response: v1::WriteOverrideResponse = left.json();
     assert!(response.committed, "{left}");
-    assert_eq!(wait_ended(&fleet, leaver), Some(0));
-    fleet.assert_serves(leaver, "first");
-    let next = fleet.leader_among(&others);
-    assert_ne!(next, leaver);
+    assert_eq!(wait_ended(&fleet, leaving_node), Some(0));
+    fleet.assert_serves(leaving_node, "first");
+    let next_leader = fleet.leader_among(&others);
+    assert_ne!(next_leader, leaving_node);
     let status = wait_status(&fleet, others[1], "the node has left", |status| {
         names(status).len() == 2 && status.majority == 2
     });
     assert_eq!(reason(&status, &name), Some("left"), "{status:#?}");
-    let people = fleet.client_of(others[0]).run(&["status"]).expect_code(0);
+    let text_status = fleet.client_of(others[0]).run(&["status"]).expect_code(0);
     assert!(
-        people.stdout.contains(&format!("gone    {name} (left ")),
-        "{people}"
+        text_status.stdout.contains(&format!("gone    {name} (left ")),
+        "{text_status}"
     );
 
-    // One of the two that are left goes on alone after the other has left as well; the last does not leave.
+    // When a second node leaves, the last one continues alone, and refuses to leave.
     let last = others[0];
     let second = id(&fleet, others[1]);
     fleet
@@ -107,27 +107,27 @@ fn a_leader_leaves_counts_no_more_and_joins_anew_when_it_is_started_again() {
     assert_eq!(names(&status).len(), 1);
     fleet.leader_among(&[last]);
     fleet.apply(last, &fleet.spec("alone"));
-    let refused = fleet.client_of(last).run(&["node", "leave"]);
-    refused.expect_refusal(3, &["no other live node"]);
+    let rejected = fleet.client_of(last).run(&["node", "leave"]);
+    rejected.expect_refusal(3, &["no other live node"]);
 
-    // Started again, they join anew: in another run, and counted.
+    // After a restart the nodes rejoin with a new generation, and count towards the quorum.
     for number in &others[1..] {
         fleet.restart(*number);
     }
-    fleet.restart(leaver);
+    fleet.restart(leaving_node);
     for number in fleet.numbers() {
         wait_status(&fleet, number, "all nodes have rejoined", |status| {
-            let all = status
+            let are_all_live = status
                 .nodes
                 .iter()
                 .all(|node| !node.removed && node.liveness() == Liveness::Live);
-            all && names(status).len() == 3 && status.majority == 2 && status.removed.is_empty()
+            are_all_live && names(status).len() == 3 && status.majority == 2 && status.removed.is_empty()
         });
     }
     let status = wait_status(&fleet, last, "the node responds", |_| true);
-    let again = status.nodes.iter().find(|node| node.id == name);
+    let rejoined = status.nodes.iter().find(|node| node.id == name);
     assert!(
-        again.map(|node| node.generation) > generation,
+        rejoined.map(|node| node.generation) > generation,
         "{status:#?}"
     );
     fleet.wait_served("alone");
@@ -135,7 +135,7 @@ fn a_leader_leaves_counts_no_more_and_joins_anew_when_it_is_started_again() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_dead_node_is_forgotten_and_is_taken_in_again_when_it_comes_back() {
+fn forgotten_node_rejoins_when_it_returns() {
     let (fleet, _) = Fleet::serving();
     let dead = fleet.follower();
     let name = id(&fleet, dead);
@@ -163,8 +163,8 @@ fn a_dead_node_is_forgotten_and_is_taken_in_again_when_it_comes_back() {
             .contains("is forgotten"),
         "{forgotten}"
     );
-    let again = client.run(&["node", "forget", &name]).expect_code(0);
-    assert!(again.stdout.contains("already"), "{again}");
+    let repeated = client.run(&["node", "forget", &name]).expect_code(0);
+    assert!(repeated.stdout.contains("already"), "{repeated}");
     for number in &others {
         let status = wait_status(&fleet, *number, "the node is removed", |status| {
             names(status).len() == 2
@@ -178,7 +178,7 @@ fn a_dead_node_is_forgotten_and_is_taken_in_again_when_it_comes_back() {
         assert_eq!(provenance.comment, "its disk died");
     }
 
-    // Meanwhile the fleet went on, which it sees when it comes back; its old run stays dead.
+    // The returning node catches up with the changes that it missed. Its old generation stays dead.
     let revision = fleet.apply(others[0], &fleet.spec("second"));
     fleet.node(dead).start_agent();
     fleet.wait_converged(&revision);
@@ -190,8 +190,8 @@ fn a_dead_node_is_forgotten_and_is_taken_in_again_when_it_comes_back() {
 
 #[test]
 #[ignore = "needs root"]
-fn two_halves_that_forget_each_other_by_force_become_one_fleet_again() {
-    // Without seeds nobody looks for the others but where they were.
+fn halves_that_force_forget_each_other_merge_after_healing() {
+    // Without seeds, each node can find the other only at its last known address.
     let fleet = Fleet::builder().nodes(2).start();
     fleet.cut_all();
     for (number, other) in [(1, 2), (2, 1)] {
@@ -202,10 +202,10 @@ fn two_halves_that_forget_each_other_by_force_become_one_fleet_again() {
         });
         fleet.leader_among(&[number]);
         let client = fleet.client_of(number);
-        let refused = client.run(&["node", "forget", &name]).expect_code(3);
-        refused.expect_complaint(&["1 of 2 known nodes", "--force-without-majority"]);
-        let words = ["node", "forget", &name, "--force-without-majority"];
-        client.run(&words).expect_code(0);
+        let rejected = client.run(&["node", "forget", &name]).expect_code(3);
+        rejected.expect_complaint(&["1 of 2 known nodes", "--force-without-majority"]);
+        let args = ["node", "forget", &name, "--force-without-majority"];
+        client.run(&args).expect_code(0);
         wait_status(&fleet, number, "the quorum is one node", |status| status.majority == 1);
         let marker = format!("half-{number}");
         fleet.apply(number, &fleet.spec(&marker));
@@ -217,14 +217,15 @@ fn two_halves_that_forget_each_other_by_force_become_one_fleet_again() {
         });
     }
     let leader = fleet.leader();
-    // Both wrote: one of the two is a conflict, which somebody looks at and lets be.
-    let lost = wait_status(&fleet, leader, "the losing revision is listed as a conflict", |status| {
+    // Both halves wrote a spec, so one revision becomes a conflict, which an operator dismisses.
+    let status = wait_status(&fleet, leader, "the losing revision is listed as a conflict", |status| {
         !status.conflicts.is_empty()
     });
-    let lost = &lost.conflicts[0].revision;
-    let words = ["spec", "conflicts", "dismiss", lost, "-m", "not needed"];
-    let dismissed = fleet.client().run(&words);
-    // The other half may have promised its vote to a leader of its own a moment ago, and gets the write a little later.
+    let conflict = &status.conflicts[0].revision;
+    let args = ["spec", "conflicts", "dismiss", conflict, "-m", "not needed"];
+    let dismissed = fleet.client().run(&args);
+    // The other node may have just promised its vote to another leader, in which case it receives the write slightly
+    // later.
     assert!(matches!(dismissed.code, Some(0 | 3)), "{dismissed}");
     for number in [1, 2] {
         wait_status(&fleet, number, "the conflict is dismissed", |status| {
@@ -238,10 +239,10 @@ fn two_halves_that_forget_each_other_by_force_become_one_fleet_again() {
             dismissed.revision.clone().unwrap_or_default(),
             dismissed.provenance.clone().unwrap_or_default(),
         );
-        assert_eq!(&revision.revision, lost);
+        assert_eq!(&revision.revision, conflict);
         assert_eq!(provenance.author, "ada (admin)");
         assert_eq!(provenance.comment, "not needed");
-        client.run(&["spec", "get", lost]).expect_code(0);
+        client.run(&["spec", "get", conflict]).expect_code(0);
     }
     let unknown = fleet.client().run(&["spec", "conflicts", "dismiss", "9.9"]);
     unknown.expect_refusal(2, &["no conflict of spec"]);
@@ -249,18 +250,18 @@ fn two_halves_that_forget_each_other_by_force_become_one_fleet_again() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_witness_gives_two_nodes_a_majority_and_serves_nobody() {
+fn witness_counts_towards_quorum_and_serves_no_traffic() {
     let fleet = Fleet::builder()
         .settings(|settings| {
             if settings.id == "n3" {
-                let mut more = |name: &str, value: &str| {
+                let mut set_env = |name: &str, value: &str| {
                     settings
                         .environment
                         .insert(name.to_owned(), value.to_owned());
                 };
-                more("HAFLEET_AGENT_WITNESS", "true");
-                // It needs none.
-                more("HAFLEET_AGENT_HAPROXY__BINARY", "/nowhere/haproxy");
+                set_env("HAFLEET_AGENT_WITNESS", "true");
+                // A witness needs no HAProxy.
+                set_env("HAFLEET_AGENT_HAPROXY__BINARY", "/nowhere/haproxy");
             }
         })
         .start();
@@ -276,15 +277,15 @@ fn a_witness_gives_two_nodes_a_majority_and_serves_nobody() {
     let witnesses: Vec<_> = status.nodes.iter().map(|node| node.witness).collect();
     assert_eq!(witnesses, [false, false, true]);
     assert_eq!(status.majority, 2);
-    let people = client.run(&["status"]).expect_code(0);
-    assert!(people.stdout.contains("witness"), "{people}");
+    let text_status = client.run(&["status"]).expect_code(0);
+    assert!(text_status.stdout.contains("witness"), "{text_status}");
     let route = fleet
         .client_of(3)
         .run(&["route", "http://a.test:8080/"])
         .expect_code(0);
     assert!(route.stdout.contains("backend app"), "{route}");
 
-    // A machine is cut off: the other one and the witness are the majority, and the one that is alone is none.
+    // When node 1 is partitioned, node 2 and the witness have a quorum, and node 1 does not.
     fleet.cut(1);
     fleet.leader_among(&[2, 3]);
     wait_status(&fleet, 2, "the partition is detected", |status| {
@@ -297,12 +298,12 @@ fn a_witness_gives_two_nodes_a_majority_and_serves_nobody() {
             .iter()
             .all(|node| node.liveness() == Liveness::Dead)
     });
-    let alone = fleet.client_of(1).apply(&fleet.spec("alone"), &[]);
-    alone.expect_refusal(3, &["1 of 3 known nodes"]);
+    let minority_write = fleet.client_of(1).apply(&fleet.spec("alone"), &[]);
+    minority_write.expect_refusal(3, &["1 of 3 known nodes"]);
     fleet.heal(1);
     fleet.wait_applied(&[1], &revision);
 
-    // Where the witness leads, a node with HAProxy checks for it; where none is left, nobody can.
+    // A witness that leads delegates spec checks to a node with HAProxy, and rejects writes if there is none.
     fleet.kill_agent(1);
     fleet.kill_agent(2);
     fleet.leader_among(&[3]);
@@ -313,8 +314,8 @@ fn a_witness_gives_two_nodes_a_majority_and_serves_nobody() {
     let invalid = fleet
         .spec("bad")
         .replace("version: 1", "version: 1\nraw: {global: [nonsense]}");
-    let refused = fleet.client_of(3).apply(&invalid, &[]);
-    assert_ne!(refused.code, Some(0), "{refused}");
+    let rejected = fleet.client_of(3).apply(&invalid, &[]);
+    assert_ne!(rejected.code, Some(0), "{rejected}");
     let revision = fleet.apply(3, &fleet.spec("by-the-witness"));
     fleet.wait_applied(&[1, 2], &revision);
     fleet.kill_agent(1);
@@ -324,15 +325,15 @@ fn a_witness_gives_two_nodes_a_majority_and_serves_nobody() {
             .iter()
             .all(|node| node.liveness() == Liveness::Dead)
     });
-    let nobody = fleet
+    let unchecked = fleet
         .client_of(3)
         .apply(&fleet.spec("unchecked"), &["--force-without-majority"]);
-    nobody.expect_refusal(3, &["witness without HAProxy"]);
+    unchecked.expect_refusal(3, &["witness without HAProxy"]);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn the_dead_are_kept_for_as_long_as_they_are_told_and_only_a_majority_removes_them() {
+fn dead_nodes_expire_only_with_a_quorum() {
     let fleet = Fleet::builder()
         .settings(|settings| {
             let name = "HAFLEET_AGENT_MEMBER_RETENTION".to_owned();
@@ -344,7 +345,7 @@ fn the_dead_are_kept_for_as_long_as_they_are_told_and_only_a_majority_removes_th
         names(status).len() == 2
     });
     assert_eq!(reason(&status, "n3"), Some("expired"), "{status:#?}");
-    // Of the two that are left, one is no majority: it keeps counting the other.
+    // One of the two remaining nodes is not a quorum, so it keeps the other as a member.
     fleet.kill_agent(2);
     wait_status(&fleet, 1, "the other node is reported dead", |status| {
         status
@@ -356,9 +357,9 @@ fn the_dead_are_kept_for_as_long_as_they_are_told_and_only_a_majority_removes_th
     fleet
         .node(1)
         .wait_logged("there is no majority, without which nobody is removed");
-    let begun = std::time::Instant::now();
+    let started = std::time::Instant::now();
     wait_until("twice the retention has elapsed", PATIENCE, || {
-        begun.elapsed() > Duration::from_secs(8)
+        started.elapsed() > Duration::from_secs(8)
     });
     let status = wait_status(&fleet, 1, "the node responds", |_| true);
     assert_eq!(
@@ -370,20 +371,20 @@ fn the_dead_are_kept_for_as_long_as_they_are_told_and_only_a_majority_removes_th
 
 #[test]
 #[ignore = "needs root"]
-fn a_node_whose_instance_is_terminated_is_forgotten_and_an_error_is_no_termination() {
+fn node_is_removed_only_when_ec2_confirms_termination() {
     let mut fleet = Fleet::builder().prepare();
     let outside = fleet.outside_address();
-    let (cloud, instances, door) = fleet.outside().run(|| {
+    let (cloud, instances, listener) = fleet.outside().run(|| {
         let cloud = Cloud::start_at(outside.into());
         let group = cloud.add_group("lb");
         let instances: Vec<_> = (0..3).map(|_| cloud.add(&group, &[])).collect();
         (cloud, instances, InstanceMetadata::door_at(outside.into()))
     });
-    let metadata = InstanceMetadata::open(door);
+    let metadata = InstanceMetadata::open(listener);
     for number in fleet.numbers() {
         let address = fleet.node(number).address();
         metadata.tell(address, "placement/region", "eu-west-1");
-        // The last is told late: it asks again.
+        // The last node's instance ID becomes available late, so that its agent has to retry.
         if number < 3 {
             metadata.tell(address, "instance-id", &instances[number - 1]);
         }
@@ -403,15 +404,15 @@ fn a_node_whose_instance_is_terminated_is_forgotten_and_an_error_is_no_terminati
     fleet.wait_formed();
     metadata.tell(fleet.node(3).address(), "instance-id", &instances[2]);
     wait_status(&fleet, 1, "all nodes report their instance", |status| {
-        let said = status.nodes.iter().map(|node| node.instance.clone());
-        let wanted = instances.iter().map(|id| format!("eu-west-1/{id}"));
-        said.eq(wanted)
+        let reported = status.nodes.iter().map(|node| node.instance.clone());
+        let expected = instances.iter().map(|id| format!("eu-west-1/{id}"));
+        reported.eq(expected)
     });
     let leader = fleet.leader();
     let dead = fleet.follower();
     let name = id(&fleet, dead);
 
-    // EC2 is broken: it stays.
+    // While EC2 is unavailable, the node stays a member.
     cloud.break_down();
     fleet
         .outside()
@@ -431,7 +432,7 @@ fn a_node_whose_instance_is_terminated_is_forgotten_and_an_error_is_no_terminati
 
 #[test]
 #[ignore = "needs root"]
-fn all_nodes_start_again_with_seeds_and_without() {
+fn fleet_reforms_after_a_full_restart_with_or_without_seeds() {
     let (mut fleet, _) = Fleet::serving();
     let revision = fleet.apply_everywhere(1, &fleet.spec("second"));
     for has_seeds in [true, false] {
@@ -460,7 +461,7 @@ fn all_nodes_start_again_with_seeds_and_without() {
 
 #[test]
 #[ignore = "needs root"]
-fn seeds_that_were_never_met_are_shown_and_count() {
+fn unreached_seeds_are_shown_and_count_towards_quorum() {
     let fleet = Fleet::builder().prepare();
     fleet.node(1).start_agent();
     let status = wait_status(&fleet, 1, "the unreached seeds are reported", |status| {
@@ -469,8 +470,8 @@ fn seeds_that_were_never_met_are_shown_and_count() {
     assert_eq!(status.majority, 2);
     let seeds: Vec<_> = [2, 3].map(|number| fleet.node(number).endpoint()).into();
     assert_eq!(status.unmet_seeds, seeds);
-    let people = fleet.client_of(1).run(&["status"]).expect_code(0);
-    assert!(people.stdout.contains("seeds   never met"), "{people}");
+    let text_status = fleet.client_of(1).run(&["status"]).expect_code(0);
+    assert!(text_status.stdout.contains("seeds   never met"), "{text_status}");
     fleet.node(2).start_agent();
     wait_status(&fleet, 1, "two of three nodes form a quorum", |status| {
         status.unmet_seeds.is_empty() && names(status).len() == 2
@@ -479,7 +480,7 @@ fn seeds_that_were_never_met_are_shown_and_count() {
 
 #[test]
 #[ignore = "needs root"]
-fn an_agent_one_of_whose_tasks_panics_ends_loudly_and_its_haproxy_goes_on() {
+fn task_panic_exits_the_agent_and_leaves_haproxy_running() {
     let mut fleet = Fleet::builder().nodes(1).start();
     fleet.apply_everywhere(1, &fleet.spec("first"));
     fleet.wait_served("first");
@@ -501,12 +502,12 @@ fn an_agent_one_of_whose_tasks_panics_ends_loudly_and_its_haproxy_goes_on() {
         );
         fleet.assert_serves(1, "first");
     }
-    // Whoever has the program's symbols can read where that was.
+    // The logged addresses can be resolved with the binary's symbols.
     let log = fleet.node(1).log_tail(20);
-    let places = log.split_once("for addr2line: ").expect("places").1;
-    let mut read = Command::new("addr2line");
-    read.arg("-fCe").arg(hafleet());
-    read.args(places.lines().next().unwrap_or_default().split(' '));
-    let read = fleet.client().finish(read).expect_code(0).stdout;
-    assert!(read.contains("panic_if_asked"), "{read}");
+    let addresses = log.split_once("for addr2line: ").expect("places").1;
+    let mut addr2line = Command::new("addr2line");
+    addr2line.arg("-fCe").arg(hafleet());
+    addr2line.args(addresses.lines().next().unwrap_or_default().split(' '));
+    let symbols = fleet.client().finish(addr2line).expect_code(0).stdout;
+    assert!(symbols.contains("panic_if_asked"), "{symbols}");
 }

@@ -1,5 +1,6 @@
-//! `hafleet adopt` where people have it otherwise than distributions do: each HAProxy is taken over, or it is said beforehand what
-//! would happen and what helps. The agent runs under the delivered unit.
+//! `hafleet adopt` on setups that differ from the distributions' defaults. Each HAProxy is either adopted, or the
+//! command explains the obstacle and its remedy before it changes anything. The agent runs under the packaged systemd
+//! unit.
 
 use std::fs;
 use std::path::Path;
@@ -11,17 +12,17 @@ use hafleet_tests::{wait_for, wait_until};
 const PATIENCE: Duration = Duration::from_secs(30);
 const CONFIG: &str = "/etc/haproxy/haproxy.cfg";
 const UNIT: &str = "/units/haproxy.service";
-/// A bind with a file that belongs to it.
+/// A bind followed by an ACL that refers to a file by a relative path.
 const RELATIVE: &str =
     "\tbind :80\n\tacl blocked src -f lists/blocked.lst\n\thttp-request deny if blocked\n";
 const MASTER: &str = "/run/haproxy-master.sock";
 
-/// What HAProxy does with the server `site2`, as it says on hafleet's socket.
+/// Returns the state of the server `site2`, as HAProxy reports it on hafleet's runtime socket.
 fn state(machine: &Existing) -> String {
     machine.server_state(&machine.own_socket(CONFIG), "site2")
 }
 
-/// Waits until the fleet has seen the node's HAProxy serve.
+/// Waits until `hafleet status` reports the node's HAProxy as up.
 fn wait_up(machine: &Existing) {
     wait_for("status reports HAProxy as up", PATIENCE, || {
         let status = machine.hafleet(&["status"]);
@@ -32,7 +33,7 @@ fn wait_up(machine: &Existing) {
     });
 }
 
-/// Makes one spec of what the fleet has, and changes it: the agent writes HAProxy's file.
+/// Merges the adopted configuration into a spec and applies a change, so that the agent rewrites haproxy.cfg.
 fn change(machine: &Existing) {
     machine
         .hafleet(&["adopt", "--merge", "--yes"])
@@ -47,30 +48,30 @@ fn change(machine: &Existing) {
 
 #[test]
 #[ignore = "needs root"]
-fn a_server_stays_in_maintenance_however_it_can_be_learned() {
+fn adoption_preserves_maintenance_via_any_admin_interface() {
     let site = Site::new();
-    let with = |global: &str, rest: &str| {
+    let config_with = |global: &str, rest: &str| {
         format!("global\n\tmaxconn 500\n{global}\n{}{rest}", Site::serving())
     };
-    let page = "listen stats\n\tbind 127.0.0.1:9000\n\tstats uri /\n\tstats auth ada:pw\n\tstats admin if TRUE\n";
-    let tcp = "\tstats socket ipv4@127.0.0.1:9999 level admin\n";
-    let on_page = "id=$(curl -sfu ada:pw 'localhost:9000/;csv' | awk -F, '$1 == \"site\" && $2 == \"site2\" {print $28}') && \
+    let stats_page = "listen stats\n\tbind 127.0.0.1:9000\n\tstats uri /\n\tstats auth ada:pw\n\tstats admin if TRUE\n";
+    let tcp_socket = "\tstats socket ipv4@127.0.0.1:9999 level admin\n";
+    let maint_via_page = "id=$(curl -sfu ada:pw 'localhost:9000/;csv' | awk -F, '$1 == \"site\" && $2 == \"site2\" {print $28}') && \
                    curl -su ada:pw -o /dev/null -d \"s=site2&action=maint&b=%23$id\" localhost:9000/";
-    let on_tcp = "exec 3<>/dev/tcp/127.0.0.1/9999 && echo 'set server site/site2 state maint' >&3 && cat <&3";
+    let maint_via_tcp = "exec 3<>/dev/tcp/127.0.0.1/9999 && echo 'set server site/site2 state maint' >&3 && cat <&3";
     let Some(machine) =
-        site.packaged_machine(1, Way::Debian, &[("haproxy/haproxy.cfg", &with("", ""))])
+        site.packaged_machine(1, Way::Debian, &[("haproxy/haproxy.cfg", &config_with("", ""))])
     else {
         return;
     };
     machine.hafleet(&["init", "--fleet", "shop"]).expect_code(0);
 
-    // Its master is asked, by the socket of Debian's unit.
-    let told = machine.tell(MASTER, "@1 set server site/site2 state maint");
-    assert_eq!(told.trim(), "");
-    let stays = "Server site/site2 is in maintenance, and stays so.";
+    // The state is read from the master socket of Debian's unit.
+    let response = machine.tell(MASTER, "@1 set server site/site2 state maint");
+    assert_eq!(response.trim(), "");
+    let stays_in_maint = "Server site/site2 is in maintenance, and stays so.";
     let as_before = "HAProxy serves as before on port 80; 2 of 2 servers are as they were.";
     let adopted = machine.hafleet(&["adopt", "--yes"]).expect_code(0);
-    adopted.expect(&[stays, as_before]);
+    adopted.expect(&[stays_in_maint, as_before]);
     assert_eq!(state(&machine), "MAINT");
     let undone = machine.hafleet(&["adopt", "--undo", "--yes"]);
     undone.expect_code(0);
@@ -83,22 +84,22 @@ fn a_server_stays_in_maintenance_however_it_can_be_learned() {
     machine.run("mkdir", &["-p", "/etc/haproxy/conf.d"]);
     machine.systemd.write(UNIT, &Way::RedHat.unit());
     machine.systemd.order(&["daemon-reload"]);
-    for (text, out) in [(with(tcp, ""), on_tcp), (with("", page), on_page)] {
-        machine.systemd.write(CONFIG, &text);
+    for (config, maint_command) in [(config_with(tcp_socket, ""), maint_via_tcp), (config_with("", stats_page), maint_via_page)] {
+        machine.systemd.write(CONFIG, &config);
         machine.systemd.order(&["restart", "haproxy.service"]);
         site.wait_served(&machine);
-        machine.run("bash", &["-c", out]).expect_code(0);
+        machine.run("bash", &["-c", maint_command]).expect_code(0);
         let adopted = machine.hafleet(&["adopt", "--yes"]).expect_code(0);
-        adopted.expect(&[stays, "HAProxy serves as before"]);
-        assert_eq!(state(&machine), "MAINT", "{text}");
-        if out == on_tcp {
+        adopted.expect(&[stays_in_maint, "HAProxy serves as before"]);
+        assert_eq!(state(&machine), "MAINT", "{config}");
+        if maint_command == maint_via_tcp {
             machine
                 .hafleet(&["adopt", "--undo", "--yes"])
                 .expect_code(0);
         }
     }
 
-    // Whoever says through hafleet that it is back has it back, also while the node has a configuration of its own.
+    // `hafleet server ready` returns the server to service, even while the node has a node-local configuration.
     wait_up(&machine);
     let ready = machine.hafleet(&["server", "ready", "site/site2", "--wait"]);
     ready
@@ -110,7 +111,7 @@ fn a_server_stays_in_maintenance_however_it_can_be_learned() {
         .expect_code(0);
     assert_eq!(state(&machine), "UP");
 
-    // HAProxy's own file leaves no way to say it.
+    // The original haproxy.cfg cannot express the override, so `--undo` lists the affected server.
     machine
         .hafleet(&["server", "maint", "site/site2", "--yes", "--wait"])
         .expect_code(0);
@@ -119,34 +120,34 @@ fn a_server_stays_in_maintenance_however_it_can_be_learned() {
         .expect_code(0)
         .expect(&["Out of service now: site/site2."]);
 
-    // Where nobody answers, that is said first.
-    let closed = "\tstats socket /run/haproxy/admin.sock level admin\n";
-    machine.systemd.write(CONFIG, &with(closed, ""));
+    // If no socket responds, the dry run warns that server states are unknown.
+    let unix_socket = "\tstats socket /run/haproxy/admin.sock level admin\n";
+    machine.systemd.write(CONFIG, &config_with(unix_socket, ""));
     machine.systemd.order(&["restart", "haproxy.service"]);
     site.wait_served(&machine);
     machine.run("rm", &["/run/haproxy/admin.sock"]);
-    let looked = machine.hafleet(&["adopt", "--dry-run"]).expect_code(0);
-    looked.expect(&["does not say in which state its servers are"]);
+    let dry_run = machine.hafleet(&["adopt", "--dry-run"]).expect_code(0);
+    dry_run.expect(&["does not say in which state its servers are"]);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn an_init_scripts_haproxy_is_taken_over_under_load() {
+fn adopts_haproxy_started_by_an_init_script_under_load() {
     const SCRIPT: &str = "/etc/init.d/haproxy";
     if !Path::new(SCRIPT).exists() {
         eprintln!("skipped: {SCRIPT} does not exist");
         return;
     }
     let site = Site::new();
-    let text = "global\n\tchroot /var/lib/haproxy\n\tstats socket /run/haproxy/admin.sock level admin\n\tuser haproxy\n\t\
+    let config = "global\n\tchroot /var/lib/haproxy\n\tstats socket /run/haproxy/admin.sock level admin\n\tuser haproxy\n\t\
                 group haproxy\n\tdaemon\n\n"
         .to_owned()
         + &Site::serving();
-    let files = [("haproxy/haproxy.cfg", text.as_str())];
+    let files = [("haproxy/haproxy.cfg", config.as_str())];
     let Some(machine) = site.bare_machine(1, &[("none.service", "", &files)]) else {
         return;
     };
-    // By this programs know that systemd runs a machine (sd_booted(3)).
+    // Programs detect systemd by this directory (sd_booted(3)).
     machine
         .run("rm", &["-r", "/run/systemd/system"])
         .expect_code(0);
@@ -159,35 +160,35 @@ fn an_init_scripts_haproxy_is_taken_over_under_load() {
     adopted.expect(&["HAProxy serves as before on port 80; 2 of 2 servers are as they were."]);
     load.stop_whole();
 
-    // The agent, which somebody has started, finds it as it would leave it.
-    let serving = machine.serving_process(&machine.own_socket(CONFIG));
+    // A manually started agent finds HAProxy in the desired state, and does not reload it.
+    let serving_process = machine.serving_process(&machine.own_socket(CONFIG));
     let start = "setsid hafleet agent >/run/hafleet.log 2>&1 </dev/null & echo $!";
     let agent = machine.run("sh", &["-c", start]).expect_code(0);
     wait_up(&machine);
     assert_eq!(
         machine.serving_process(&machine.own_socket(CONFIG)),
-        serving
+        serving_process
     );
     change(&machine);
-    let refused = machine.hafleet(&["adopt", "--undo", "--yes"]);
-    refused
+    let rejected = machine.hafleet(&["adopt", "--undo", "--yes"]);
+    rejected
         .expect_code(3)
         .expect(&["agent runs here: stop it first"]);
-    let end = format!(
+    let stop_agent = format!(
         "kill {0} && while kill -0 {0} 2>/dev/null; do sleep 0.1; done",
         agent.text.trim()
     );
-    machine.run("sh", &["-c", &end]).expect_code(0);
+    machine.run("sh", &["-c", &stop_agent]).expect_code(0);
     machine
         .hafleet(&["adopt", "--undo", "--yes"])
         .expect_code(0);
-    assert_eq!(machine.read(CONFIG), text);
+    assert_eq!(machine.read(CONFIG), config);
     site.wait_served(&machine);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_link_to_a_managed_file_with_relative_names_stays_one() {
+fn symlinked_config_with_relative_paths_stays_a_symlink() {
     const THERE: &str = "/home/ada/lb/haproxy.cfg";
     let site = Site::new();
     let serving = Site::serving();
@@ -195,22 +196,22 @@ fn a_link_to_a_managed_file_with_relative_names_stays_one() {
     else {
         return;
     };
-    let own = serving.replace("\tbind :80\n", RELATIVE);
+    let original = serving.replace("\tbind :80\n", RELATIVE);
     let head =
         b"# This file is managed by Puppet.\n# Gr\xf6\xdfe\nglobal\n\tdefault-path config\n\n";
-    let own = [head.as_slice(), own.as_bytes()].concat();
+    let original = [head.as_slice(), original.as_bytes()].concat();
     machine
         .systemd
         .write("/etc/haproxy/lists/blocked.lst", "192.0.2.66\n");
-    let there = machine.systemd.file(THERE);
-    fs::create_dir_all(there.parent().expect("a directory")).expect("a directory");
-    fs::write(&there, &own).expect("a file");
+    let target = machine.systemd.file(THERE);
+    fs::create_dir_all(target.parent().expect("a directory")).expect("a directory");
+    fs::write(&target, &original).expect("a file");
     machine.run("ln", &["-sf", THERE, CONFIG]).expect_code(0);
     machine.systemd.order(&["restart", "haproxy.service"]);
     site.wait_served(&machine);
     let is_link = || {
-        let leads = machine.run("readlink", &[CONFIG]);
-        leads.text.trim() == THERE
+        let link = machine.run("readlink", &[CONFIG]);
+        link.text.trim() == THERE
     };
 
     machine.hafleet(&["init", "--fleet", "shop"]).expect_code(0);
@@ -225,16 +226,16 @@ fn a_link_to_a_managed_file_with_relative_names_stays_one() {
     change(&machine);
     assert!(machine.read(THERE).starts_with("# Generated by hafleet"));
 
-    // Puppet comes by. HAProxy serves what it wrote, until hafleet's own is there again.
-    fs::write(&there, &own).expect("a file");
+    // Puppet overwrites the file. HAProxy serves Puppet's version until the agent restores its own.
+    fs::write(&target, &original).expect("a file");
     machine.systemd.order(&["reload", "haproxy.service"]);
-    let begun = Instant::now();
+    let started = Instant::now();
     wait_for("the generated file is restored", PATIENCE, || {
         let status = machine.hafleet(&["status"]).text;
         assert!(
             status.contains(" up 2."),
             "after {:?}: {status}",
-            begun.elapsed()
+            started.elapsed()
         );
         match machine.read(THERE).starts_with("# Generated by hafleet") {
             true => Ok(()),
@@ -246,29 +247,29 @@ fn a_link_to_a_managed_file_with_relative_names_stays_one() {
         .hafleet(&["adopt", "--undo", "--yes"])
         .expect_code(0);
     assert!(is_link());
-    assert_eq!(fs::read(&there).expect("a file"), own);
+    assert_eq!(fs::read(&target).expect("a file"), original);
     site.wait_served(&machine);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_directory_of_files_and_a_unit_with_a_user_are_taken_over() {
+fn adopts_a_config_directory_and_a_non_root_unit() {
     let site = Site::new();
     let unit = "[Unit]\nDefaultDependencies=no\n[Service]\nType=notify\nUser=haproxy\nAmbientCapabilities=CAP_NET_BIND_SERVICE\n\
                 WorkingDirectory=/etc/haproxy\nExecStart=/usr/sbin/haproxy -Ws -f conf.d\nExecReload=/bin/kill -USR2 $MAINPID\nKillMode=mixed\n\
                 SuccessExitStatus=143\n";
     let serving = Site::serving();
     let (defaults, sections) = serving.split_at(serving.find("frontend").expect("a frontend"));
-    // A name that begins where HAProxy is started.
+    // The path is relative to HAProxy's working directory.
     let sections = sections.replace("\tbind :80\n", RELATIVE);
     let files = [
         ("haproxy/conf.d/10-defaults.cfg", defaults),
         ("haproxy/conf.d/20-site.cfg", &sections),
         ("haproxy/lists/blocked.lst", "192.0.2.66\n"),
     ];
-    let agents = AgentsUnit::new(&std::collections::BTreeMap::new());
-    let (own, haproxys) = (agents.files(), ("haproxy.service", unit, files.as_slice()));
-    let Some(machine) = site.bare_machine(1, &[haproxys, agents.service(&own)]) else {
+    let agent_unit = AgentsUnit::new(&std::collections::BTreeMap::new());
+    let (agent_files, haproxy_service) = (agent_unit.files(), ("haproxy.service", unit, files.as_slice()));
+    let Some(machine) = site.bare_machine(1, &[haproxy_service, agent_unit.service(&agent_files)]) else {
         return;
     };
     machine.systemd.order(&["start", "haproxy.service"]);
@@ -276,8 +277,8 @@ fn a_directory_of_files_and_a_unit_with_a_user_are_taken_over() {
     machine.hafleet(&["init", "--fleet", "shop"]).expect_code(0);
 
     let remedy = "chown haproxy /var/lib/haproxy";
-    let refused = machine.hafleet(&["adopt", "--yes"]).expect_code(3);
-    refused.expect(&[
+    let rejected = machine.hafleet(&["adopt", "--yes"]).expect_code(3);
+    rejected.expect(&[
         "it runs as haproxy, and /var/lib/haproxy belongs to root",
         remedy,
     ]);
@@ -291,7 +292,7 @@ fn a_directory_of_files_and_a_unit_with_a_user_are_taken_over() {
     wait_up(&machine);
     change(&machine);
 
-    // What the agent puts beside the configuration, HAProxy can read.
+    // HAProxy's user can read the files that the agent writes next to the configuration.
     let import = "cat /etc/haproxy/conf.d/*.before-hafleet > /root/own.cfg && hafleet spec import /root/own.cfg > /root/spec.yaml";
     machine.run("sh", &["-c", import]).expect_code(0);
     let applied = machine.hafleet(&["apply", "/root/spec.yaml", "--wait", "20s"]);

@@ -1,5 +1,5 @@
-//! The whole way of somebody who has three load balancers already: from a serving HAProxy to a fleet, under load. It prints itself as
-//! the transcript that the book has.
+//! The adoption walkthrough: three load balancers that already serve traffic become a fleet, under load. The test
+//! prints the transcript that the manual shows.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -13,10 +13,10 @@ use hafleet_tests::{machine, wait_for};
 const PATIENCE: Duration = Duration::from_secs(30);
 const GLOBAL: &str = "global\n\tlog /dev/log\tlocal0\n\tchroot /var/lib/haproxy\n\t\
                       stats socket /run/haproxy/admin.sock mode 660 level admin\n\tuser haproxy\n\tgroup haproxy\n\tdaemon\n\n";
-/// The page of the book with the transcript.
+/// The page of the manual that contains the transcript.
 const PAGE: &str = "docs/src/existing.md";
 
-/// What was typed where, and what was answered.
+/// The commands that the test ran, with their machines and their output.
 #[derive(Default)]
 struct Transcript {
     text: String,
@@ -25,34 +25,34 @@ struct Transcript {
 }
 
 impl Transcript {
-    /// Types `line` on `machine`, which ends with `code`.
+    /// Runs `line` on `machine`, expects the exit status `code`, and records the output.
     #[track_caller]
     fn types(&mut self, machine: &Existing, line: &str, code: i32) -> Said {
         self.answers(machine, line, "", code)
     }
 
-    /// The same of a command that asks for `answer`, which is not shown.
+    /// Like [`Self::run`], but enters `input` at the command's prompt. The input is left out of the transcript.
     #[track_caller]
-    fn answers(&mut self, machine: &Existing, line: &str, answer: &str, code: i32) -> Said {
-        let script = match answer {
+    fn answers(&mut self, machine: &Existing, line: &str, input: &str, code: i32) -> Said {
+        let script = match input {
             "" => format!("cd /root && {line}"),
-            answer => format!("cd /root && echo '{answer}' | script -qec '{line}' /dev/null"),
+            input => format!("cd /root && echo '{input}' | script -qec '{line}' /dev/null"),
         };
-        let said = machine.run("sh", &["-c", &script]).expect_code(code);
-        let mut shown = said.text.clone();
-        if !answer.is_empty() {
-            shown = shown.replace(answer, "").replace("on lb1: ", "on lb1: …\n");
+        let output = machine.run("sh", &["-c", &script]).expect_code(code);
+        let mut displayed = output.text.clone();
+        if !input.is_empty() {
+            displayed = displayed.replace(input, "").replace("on lb1: ", "on lb1: …\n");
         }
         let command = format!("{}# {line}", machine.name);
         self.text
-            .push_str(&format!("{command}\n{}", without_progress(&shown)));
+            .push_str(&format!("{command}\n{}", without_progress(&displayed)));
         self.commands.push(command);
-        self.took += said.took;
-        said
+        self.took += output.took;
+        output
     }
 }
 
-/// What a command said in the end, without what it showed while it waited.
+/// Removes the progress lines from a command's output.
 fn without_progress(text: &str) -> String {
     const WAITS: [&str; 4] = [
         "looks for its fleet",
@@ -62,36 +62,36 @@ fn without_progress(text: &str) -> String {
     ];
     let lines = text.split(['\r', '\n']);
     let lines = lines.map(|line| line.trim_start_matches("\u{1b}[2K").trim_end());
-    let said =
-        lines.filter(|line| !line.is_empty() && !WAITS.iter().any(|wait| line.contains(wait)));
-    said.map(|line| format!("{line}\n")).collect()
+    let final_lines =
+        lines.filter(|line| !line.is_empty() && !WAITS.iter().any(|marker| line.contains(marker)));
+    final_lines.map(|line| format!("{line}\n")).collect()
 }
 
-/// Another node joins the fleet of `first`.
-fn join(transcript: &mut Transcript, first: &Existing, other: &Existing) -> Said {
+/// Joins `joining` to the fleet of `member`.
+fn join(transcript: &mut Transcript, member: &Existing, joining: &Existing) -> Said {
     let token = transcript
-        .types(first, "hafleet node token", 0)
+        .types(member, "hafleet node token", 0)
         .text
         .trim()
         .to_owned();
-    let short: String = token.chars().take(24).collect();
-    transcript.text = transcript.text.replace(&token, &format!("{short}…"));
-    transcript.answers(other, "hafleet init --join lb1", &token, 0)
+    let token_prefix: String = token.chars().take(24).collect();
+    transcript.text = transcript.text.replace(&token, &format!("{token_prefix}…"));
+    transcript.answers(joining, "hafleet init --join lb1", &token, 0)
 }
 
 #[test]
 #[ignore = "needs root"]
-fn three_load_balancers_that_serve_become_a_fleet() {
+fn three_serving_load_balancers_become_a_fleet() {
     let site = Site::new();
-    let usual = GLOBAL.to_owned() + &Site::serving();
-    let other = usual.replace("timeout server  50000", "timeout server  30000");
-    // An editor has written other blanks, which are no difference.
-    let edited = usual.replace('\t', "    ") + "\n";
+    let standard = GLOBAL.to_owned() + &Site::serving();
+    let shorter_timeout = standard.replace("timeout server  50000", "timeout server  30000");
+    // Differences in whitespace must not count as differences in the configuration.
+    let reindented = standard.replace('\t', "    ") + "\n";
     let mut machines = Vec::new();
-    for (number, text) in [(1, &usual), (2, &other), (3, &edited)] {
+    for (number, text) in [(1, &standard), (2, &shorter_timeout), (3, &reindented)] {
         let files = [("haproxy/haproxy.cfg", text.as_str())];
         let machine = match number {
-            // It has the package, and the others have the program alone.
+            // lb3 has the package installed; the others have only the binary.
             3 => site.packaged_machine(number, Way::Debian, &files),
             _ => site.machine(number, Way::Debian, &files),
         };
@@ -116,62 +116,62 @@ fn three_load_balancers_that_serve_become_a_fleet() {
     let pem = certificate.pem();
     lb1.systemd.write("/root/site.pem", &pem);
 
-    let begun = Instant::now();
+    let started = Instant::now();
     let load = site.load(&[lb1, lb2, lb3], 300);
-    let mut typed = Transcript::default();
-    typed.types(lb1, "hafleet init --fleet shop", 0);
-    typed.types(lb1, "hafleet adopt --yes", 0);
+    let mut transcript = Transcript::default();
+    transcript.types(lb1, "hafleet init --fleet shop", 0);
+    transcript.types(lb1, "hafleet adopt --yes", 0);
     for other in [lb2, lb3] {
-        join(&mut typed, lb1, other);
-        typed.types(other, "hafleet adopt --yes", 0);
+        join(&mut transcript, lb1, other);
+        transcript.types(other, "hafleet adopt --yes", 0);
     }
-    let merged = typed.types(lb1, "hafleet adopt --merge", 0);
+    let merged = transcript.types(lb1, "hafleet adopt --merge", 0);
     merged.expect(&[
         "lb1, lb2 and lb3 have one configuration, but for 1 place",
         "None was reloaded",
     ]);
-    typed.types(lb1, "hafleet adopt --settle 1=lb1", 0);
+    transcript.types(lb1, "hafleet adopt --settle 1=lb1", 0);
 
-    typed.types(
+    transcript.types(
         lb1,
         "hafleet certificate put www.shop.example.pem site.pem",
         0,
     );
-    typed.types(
+    transcript.types(
         lb1,
         "hafleet spec import /etc/haproxy/haproxy.cfg.before-hafleet > shop.yaml",
         0,
     );
     let tls = "sed -i '/^    port: 80$/a\\  - port: 443\\n    tls: {certificates: [www.shop.example.pem]}' shop.yaml";
-    typed.types(lb1, tls, 0);
-    typed
+    transcript.types(lb1, tls, 0);
+    transcript
         .types(lb1, "hafleet apply shop.yaml --wait 30s", 0)
         .expect(&["runs on 3 nodes"]);
-    join(&mut typed, lb1, &lb4);
+    join(&mut transcript, lb1, &lb4);
     site.wait_served(&lb4);
 
-    let kept = KeptClients::start(&site.outside, lb2.web(), 4, Duration::from_millis(20));
-    typed.types(lb1, "hafleet node drain lb2", 0);
-    // What leads clients there sees it, and they leave.
-    let kept = kept.stop();
+    let keep_alive_clients = KeptClients::start(&site.outside, lb2.web(), 4, Duration::from_millis(20));
+    transcript.types(lb1, "hafleet node drain lb2", 0);
+    // The mechanism that directs clients to lb2 notices the drain, and the clients disconnect.
+    let keep_alive_clients = keep_alive_clients.stop();
     let outcome = load.stop();
     assert_eq!(outcome.failed(), 0, "{outcome}");
-    assert!(kept.faults.is_empty() && kept.asked > 0, "{kept:?}");
+    assert!(keep_alive_clients.faults.is_empty() && keep_alive_clients.asked > 0, "{keep_alive_clients:?}");
     let load = site.load(&[lb1, lb3, &lb4], 300);
-    typed.types(lb2, "systemctl restart haproxy", 0);
+    transcript.types(lb2, "systemctl restart haproxy", 0);
     site.wait_served(lb2);
-    typed.types(lb1, "hafleet node undrain lb2", 0);
+    transcript.types(lb1, "hafleet node undrain lb2", 0);
     let outcome = load.stop();
     assert_eq!(outcome.failed(), 0, "{outcome}");
 
-    typed.types(lb1, "sed 's/port: 800/port: 900/' shop.yaml > bad.yaml", 0);
-    let bad = typed.types(lb1, "hafleet apply bad.yaml --wait 30s", 1);
-    let back = bad
+    transcript.types(lb1, "sed 's/port: 800/port: 900/' shop.yaml > bad.yaml", 0);
+    let bad = transcript.types(lb1, "hafleet apply bad.yaml --wait 30s", 1);
+    let rollback_command = bad
         .text
         .lines()
         .find_map(|line| line.strip_prefix("to roll back: "));
-    let back = back.unwrap_or_else(|| panic!("{}", bad.text)).to_owned();
-    typed.types(lb1, &back, 0);
+    let rollback_command = rollback_command.unwrap_or_else(|| panic!("{}", bad.text)).to_owned();
+    transcript.types(lb1, &rollback_command, 0);
     for machine in machines.iter().chain([&lb4]) {
         site.wait_served(machine);
     }
@@ -182,29 +182,29 @@ fn three_load_balancers_that_serve_become_a_fleet() {
             false => Err(status.text),
         }
     });
-    typed.types(lb1, "hafleet status", 0);
+    transcript.types(lb1, "hafleet status", 0);
 
-    eprintln!("{}", typed.text);
+    eprintln!("{}", transcript.text);
     eprintln!(
         "{} commands took {:?} of {:?} in total",
-        typed.commands.len(),
-        typed.took,
-        begun.elapsed()
+        transcript.commands.len(),
+        transcript.took,
+        started.elapsed()
     );
-    assert!(typed.commands.len() <= 25, "{:#?}", typed.commands);
-    assert!(begun.elapsed() < Duration::from_secs(120));
+    assert!(transcript.commands.len() <= 25, "{:#?}", transcript.commands);
+    assert!(started.elapsed() < Duration::from_secs(120));
     if let Some(file) = std::env::var_os("HAFLEET_TRANSCRIPT") {
-        fs::write(file, &typed.text).expect("the transcript");
+        fs::write(file, &transcript.text).expect("the transcript");
     }
     let page = fs::read_to_string(machine::repository().join(PAGE)).expect("a page of the book");
     let mut rest = page.as_str();
-    for command in &typed.commands {
-        // Which revision it is depends on how often a leader was elected.
+    for command in &transcript.commands {
+        // The revision to roll back to depends on the number of elections.
         let command = command
             .split_once(" rollback ")
-            .map_or(command.as_str(), |(begin, _)| begin);
-        let at = rest.find(command);
-        let at = at.unwrap_or_else(|| panic!("{PAGE} lacks `{command}` at this position"));
-        rest = &rest[at + command.len()..];
+            .map_or(command.as_str(), |(prefix, _)| prefix);
+        let offset = rest.find(command);
+        let offset = offset.unwrap_or_else(|| panic!("{PAGE} lacks `{command}` at this position"));
+        rest = &rest[offset + command.len()..];
     }
 }

@@ -1,4 +1,5 @@
-//! Whoever was thrown out stays out: whichever copy of the authority did it, and of new nodes too.
+//! Revoked users and nodes stay locked out, whichever copy of the root CA revoked them. New and returning nodes reject
+//! them too.
 
 use std::path::Path;
 use std::process::Command;
@@ -13,21 +14,21 @@ fn text(path: &Path) -> &str {
     path.to_str().expect("a path of plain characters")
 }
 
-/// `hafleet pki` with the authority in `directory`, in the name of an administrator.
-fn pki(fleet: &Fleet, directory: &Path, words: &[&str]) -> Finished {
-    let words = [&["pki"], words, &["--authority", text(directory)]].concat();
-    fleet.client().run(&words)
+/// Runs `hafleet pki` as an admin, with the root CA in `directory`.
+fn pki(fleet: &Fleet, directory: &Path, args: &[&str]) -> Finished {
+    let args = [&["pki"], args, &["--authority", text(directory)]].concat();
+    fleet.client().run(&args)
 }
 
-/// Waits until no agent lets `person` in.
-fn wait_out(fleet: &Fleet, person: &str) {
+/// Waits until every agent rejects `user` as revoked.
+fn wait_out(fleet: &Fleet, user: &str) {
     for number in fleet.numbers() {
         wait_until(
             "the node rejects the revoked user",
             PATIENCE,
             || {
-                let refused = fleet.client_as(person, &[number]).run(&["status"]);
-                refused.code == Some(3) && refused.stderr.contains("has been revoked")
+                let rejected = fleet.client_as(user, &[number]).run(&["status"]);
+                rejected.code == Some(3) && rejected.stderr.contains("has been revoked")
             },
         );
     }
@@ -35,10 +36,10 @@ fn wait_out(fleet: &Fleet, person: &str) {
 
 #[test]
 #[ignore = "needs root"]
-fn two_copies_of_an_authority_revoke_together_and_neither_loses_anybody() {
+fn revocations_from_two_copies_of_the_root_ca_are_merged() {
     let fleet = Fleet::builder().nodes(2).start();
-    for person in ["eve", "mallory", "trudy"] {
-        fleet.authority().person(person, "operator");
+    for user in ["eve", "mallory", "trudy"] {
+        fleet.authority().person(user, "operator");
     }
     let first = fleet.authority().directory();
     let second = fleet.scratch().directory("copies").join("authority");
@@ -49,33 +50,33 @@ fn two_copies_of_an_authority_revoke_together_and_neither_loses_anybody() {
     assert!(copied.expect("cp runs").success());
 
     pki(&fleet, &first, &["revoke", "--person", "eve", "--publish"]).expect_code(0);
-    let told = pki(
+    let revoked = pki(
         &fleet,
         &second,
         &["revoke", "--person", "mallory", "--publish"],
     );
-    let told = told.expect_code(0);
-    assert!(told.stdout.contains("person mallory"), "{told}");
-    assert!(told.stdout.contains("person eve"), "{told}");
-    for person in ["eve", "mallory"] {
-        wait_out(&fleet, person);
+    let revoked = revoked.expect_code(0);
+    assert!(revoked.stdout.contains("person mallory"), "{revoked}");
+    assert!(revoked.stdout.contains("person eve"), "{revoked}");
+    for user in ["eve", "mallory"] {
+        wait_out(&fleet, user);
     }
 
-    // Without asking the fleet, and so with a number that it is past.
+    // This revocation does not consult the fleet, so its list has an outdated CRL number.
     pki(&fleet, &first, &["revoke", "--person", "trudy"]).expect_code(0);
     let list = first.join("revocations.pem");
     let published = fleet
         .client()
         .run(&["pki", "publish-revocations", text(&list)]);
     published.expect_code(0);
-    for person in ["eve", "mallory", "trudy"] {
-        wait_out(&fleet, person);
+    for user in ["eve", "mallory", "trudy"] {
+        wait_out(&fleet, user);
     }
-    // After a restart too.
+    // Revocations survive a restart.
     fleet.restart(2);
     wait_until("the agent has restarted", PATIENCE, || fleet.status_of(2).is_ok());
-    for person in ["eve", "mallory", "trudy"] {
-        wait_out(&fleet, person);
+    for user in ["eve", "mallory", "trudy"] {
+        wait_out(&fleet, user);
     }
 
     pki(&fleet, &first, &["revoke", "--person", "nobody"])
@@ -84,14 +85,14 @@ fn two_copies_of_an_authority_revoke_together_and_neither_loses_anybody() {
         .expect_refusal(2, &["node n9", "the fleet does not know it"]);
 }
 
-/// What a leader of `term` would hand over as the newest spec.
+/// Encodes the request with which a leader of `term` would replicate `body` as the newest spec.
 fn push(term: u64, body: &str) -> Vec<u8> {
     let digest = Digest::of(body.as_bytes()).to_string();
     // StoreDocumentRequest, Document, Header and Stamp of peer.proto.
-    let stamp = [varying(1, term), varying(2, 1), field(3, digest.as_bytes())].concat();
+    let revision_id = [varying(1, term), varying(2, 1), field(3, digest.as_bytes())].concat();
     let header = [
         field(1, b"spec"),
-        field(2, &stamp),
+        field(2, &revision_id),
         field(4, b"ada (admin)"),
     ];
     let document = [field(1, &header.concat()), field(2, body.as_bytes())].concat();
@@ -100,21 +101,22 @@ fn push(term: u64, body: &str) -> Vec<u8> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_new_node_takes_nothing_from_one_that_the_fleet_has_thrown_out() {
+fn new_node_accepts_no_document_from_a_revoked_node() {
     let fleet = Fleet::builder().nodes(4).prepare();
     (1..=3).for_each(|number| fleet.node(number).start_agent());
     wait_until("three nodes form a fleet", PATIENCE, || {
         fleet.client_of(1).apply(&fleet.spec("first"), &[]).code == Some(0)
     });
     let revision = fleet.current(1);
-    let authority = fleet.authority().directory();
-    pki(&fleet, &authority, &["revoke", "--node", "n3", "--publish"]).expect_code(0);
+    let ca_directory = fleet.authority().directory();
+    pki(&fleet, &ca_directory, &["revoke", "--node", "n3", "--publish"]).expect_code(0);
     fleet.kill_agent(3);
 
-    // The new node's identity is from before that, nobody has put a list beside it, and the outcast is the first whom it meets.
-    let newcomer = fleet.node(4);
+    // The new node's identity predates the revocation and has no revocation list, and the revoked node is its first
+    // contact.
+    let new_node = fleet.node(4);
     assert!(
-        !newcomer
+        !new_node
             .settings()
             .identity
             .join("revocations.pem")
@@ -122,36 +124,36 @@ fn a_new_node_takes_nothing_from_one_that_the_fleet_has_thrown_out() {
     );
     let others = [1, 2].map(|number| fleet.node(number).address());
     for other in others {
-        fleet.network().cut(newcomer.address(), other);
+        fleet.network().cut(new_node.address(), other);
     }
-    let outcast = Stranger::new(fleet.node(3), &fleet.node(3).settings().identity);
+    let revoked_node = Stranger::new(fleet.node(3), &fleet.node(3).settings().identity);
     let leadership = fleet.status_of(1).expect("a status").leadership;
     let term = leadership.unwrap_or_default().term + 1;
-    let wanted = push(term, &fleet.spec("theirs"));
-    newcomer.start_agent();
+    let request = push(term, &fleet.spec("theirs"));
+    new_node.start_agent();
     wait_for("the new node defers the revoked node's write", PATIENCE, || {
-        let answer = outcast.call(
-            newcomer,
+        let response = revoked_node.call(
+            new_node,
             "/hafleet.v1.Peer/StoreDocument",
-            vec![wanted.clone()],
+            vec![request.clone()],
         );
-        match answer {
+        match response {
             Err(status) if status.message().contains("list of revoked certificates") => Ok(()),
             other => Err(format!("{other:?}")),
         }
     });
-    // It goes on calling while the node learns of it, and gets nothing in between either.
+    // The revoked node keeps calling while the new node fetches the revocation list. No call may succeed in between.
     std::thread::scope(|scope| {
         scope.spawn(|| {
             wait_until("the new node rejects the revoked node", PATIENCE, || {
                 let path = "/hafleet.v1.Peer/StoreDocument";
-                let refused = outcast.call(newcomer, path, vec![wanted.clone()]);
-                let refused = refused.expect_err("nobody takes what an outcast hands over");
-                refused.message().contains("has been revoked")
+                let rejected = revoked_node.call(new_node, path, vec![request.clone()]);
+                let rejected = rejected.expect_err("nobody takes what an outcast hands over");
+                rejected.message().contains("has been revoked")
             });
         });
         for other in others {
-            fleet.network().heal(newcomer.address(), other);
+            fleet.network().heal(new_node.address(), other);
         }
         fleet.wait_applied(&[1, 2, 4], &revision);
     });
@@ -161,24 +163,24 @@ fn a_new_node_takes_nothing_from_one_that_the_fleet_has_thrown_out() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_node_that_was_down_when_another_was_thrown_out_takes_nothing_from_it_either() {
+fn node_that_missed_a_revocation_accepts_no_document_from_the_revoked_node() {
     let (fleet, revision) = Fleet::serving();
-    let home = fleet.node(3);
-    let identity = fleet.authority().twin("outcast", "n9", home.address());
-    let outcast = Stranger::new(home, &identity);
+    let host = fleet.node(3);
+    let identity = fleet.authority().twin("outcast", "n9", host.address());
+    let revoked_node = Stranger::new(host, &identity);
     fleet.kill_agent(2);
-    let authority = fleet.authority().directory();
-    pki(&fleet, &authority, &["revoke", "--node", "n9", "--publish"]).expect_code(0);
+    let ca_directory = fleet.authority().directory();
+    pki(&fleet, &ca_directory, &["revoke", "--node", "n9", "--publish"]).expect_code(0);
     let leadership = fleet.status_of(1).expect("a status").leadership;
     let term = leadership.unwrap_or_default().term + 1;
-    let wanted = push(term, &fleet.spec("theirs"));
+    let request = push(term, &fleet.spec("theirs"));
 
     fleet.node(2).start_agent();
     wait_until("the revoked node is rejected", PATIENCE, || {
         let path = "/hafleet.v1.Peer/StoreDocument";
-        let refused = outcast.call(fleet.node(2), path, vec![wanted.clone()]);
-        let refused = refused.expect_err("nobody takes what an outcast hands over");
-        refused.message().contains("has been revoked")
+        let rejected = revoked_node.call(fleet.node(2), path, vec![request.clone()]);
+        let rejected = rejected.expect_err("nobody takes what an outcast hands over");
+        rejected.message().contains("has been revoked")
     });
     fleet.wait_converged(&revision);
     fleet.assert_serves(2, "first");

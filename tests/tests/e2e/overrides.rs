@@ -1,4 +1,4 @@
-//! What operators do by hand: on all nodes, without a reload, for as long as it holds and no longer.
+//! Overrides: they take effect on all nodes without a reload, survive restarts, and expire on time.
 
 use std::collections::BTreeSet;
 
@@ -12,12 +12,12 @@ use hafleet_tests::process::Process;
 use hafleet_tests::spec::{MARKER, TRAFFIC_PORT};
 use hafleet_tests::{Finished, Fleet, wait_for};
 
-/// A fleet of three whose backend `app` has four servers, each called as it answers.
+/// Starts a three-node fleet whose backend `app` has four servers. Each server responds with its own name.
 fn serving() -> (Fleet, Vec<Backend>) {
     serving_with(|_| {})
 }
 
-/// [`serving`], with agents as `adjust` has them.
+/// Like [`serving`], with agent settings modified by `adjust`.
 fn serving_with(adjust: impl Fn(&mut Settings) + 'static) -> (Fleet, Vec<Backend>) {
     let fleet = Fleet::builder().settings(adjust).start();
     let servers = fleet.start_servers(8101..8105);
@@ -26,7 +26,7 @@ fn serving_with(adjust: impl Fn(&mut Settings) + 'static) -> (Fleet, Vec<Backend
     (fleet, servers)
 }
 
-/// Another marker needs a reload.
+/// Returns a spec with `servers`. Changing `marker` forces a reload.
 fn spec(marker: &str, servers: &[Backend]) -> String {
     let server = |server: &Backend| {
         let (address, port) = (server.address().ip(), server.address().port());
@@ -48,27 +48,28 @@ fn load(fleet: &Fleet) -> Load {
     Load::start(fleet.outside(), Plan { targets, rate: 150 })
 }
 
-/// Runs a `server` command that has to succeed on all nodes.
+/// Runs a `hafleet server` command through node `number`, and waits until all nodes have applied it.
 #[track_caller]
-fn ask(fleet: &Fleet, number: usize, words: &[&str]) -> Finished {
-    let words = [&["server"], words, &["--wait"]].concat();
-    fleet.client_of(number).run(&words).expect_code(0)
+fn ask(fleet: &Fleet, number: usize, args: &[&str]) -> Finished {
+    let args = [&["server"], args, &["--wait"]].concat();
+    fleet.client_of(number).run(&args).expect_code(0)
 }
 
 fn overrides(fleet: &Fleet, number: usize) -> v1::ListOverridesResponse {
-    let words = ["overrides", "--output", "json"];
-    fleet.client_of(number).run(&words).expect_code(0).json()
+    let args = ["overrides", "--output", "json"];
+    fleet.client_of(number).run(&args).expect_code(0).json()
 }
 
-/// No other server answers from now on, and each of these does sooner or later: others ask too.
+/// Asserts that only `servers` respond, and waits until each of them has. Other clients share the round robin, so a
+/// fixed number of requests might miss a server.
 fn assert_served_from(fleet: &Fleet, servers: &[Backend]) {
     let name = |server: &Backend| format!("s{}", server.address().port());
-    let wanted: BTreeSet<_> = servers.iter().map(name).collect();
+    let expected: BTreeSet<_> = servers.iter().map(name).collect();
     for number in fleet.numbers() {
         for _ in 0..8 {
-            let body = fleet.ask(number).map(|answer| answer.body);
-            let is_wanted = body.as_ref().is_ok_and(|body| wanted.contains(body));
-            assert!(is_wanted, "node {number}: {body:?}");
+            let body = fleet.ask(number).map(|response| response.body);
+            let is_expected = body.as_ref().is_ok_and(|body| expected.contains(body));
+            assert!(is_expected, "node {number}: {body:?}");
         }
     }
     fleet.wait_served_from(&fleet.numbers(), servers);
@@ -77,15 +78,15 @@ fn assert_served_from(fleet: &Fleet, servers: &[Backend]) {
 fn assert_no_drift(fleet: &Fleet) {
     for number in fleet.numbers() {
         let id = fleet.node(number).id().to_owned();
-        let words = ["node", "show", &id, "--output", "json"];
-        let detail: v1::NodeDetail = fleet.client().run(&words).expect_code(0).json();
+        let args = ["node", "show", &id, "--output", "json"];
+        let detail: v1::NodeDetail = fleet.client().run(&args).expect_code(0).json();
         assert!(detail.drift.is_empty(), "{detail:#?}");
     }
 }
 
 #[test]
 #[ignore = "needs root"]
-fn servers_drain_and_come_back_on_all_nodes_without_a_reload_and_without_a_failure() {
+fn overrides_apply_without_reloads_or_failed_requests() {
     let (fleet, servers) = serving();
     let follower = fleet.follower();
     let before = haproxies(&fleet);
@@ -112,11 +113,11 @@ fn servers_drain_and_come_back_on_all_nodes_without_a_reload_and_without_a_failu
     );
     assert_eq!(list.servers[2].weight, Some(0));
     let table = fleet.client().run(&["overrides"]).expect_code(0);
-    for words in ["app/s8102", "maint", "disks", "weight 0", "ada (admin)"] {
-        assert!(table.stdout.contains(words), "{words:?} is not in {table}");
+    for expected in ["app/s8102", "maint", "disks", "weight 0", "ada (admin)"] {
+        assert!(table.stdout.contains(expected), "{expected:?} is not in {table}");
     }
 
-    // What the current spec would change is nothing: what was done by hand is no difference.
+    // Overrides are not differences, so a plan for the current spec is empty.
     let file = fleet.scratch().file("same.yaml", &spec("first", &servers));
     let file = file.to_str().expect("a path of plain characters");
     let plan = fleet.client().run(&["plan", file, "--output", "json"]);
@@ -134,14 +135,14 @@ fn servers_drain_and_come_back_on_all_nodes_without_a_reload_and_without_a_failu
     assert_eq!(haproxies(&fleet), before, "no HAProxy was reloaded");
     assert!(overrides(&fleet, follower).servers.is_empty());
     assert_no_drift(&fleet);
-    let again = fleet.client().run(&["server", "ready", "app/s8101"]);
-    let again = again.expect_code(0);
-    assert!(again.stdout.contains("nothing was written"), "{again}");
+    let repeated = fleet.client().run(&["server", "ready", "app/s8101"]);
+    let repeated = repeated.expect_code(0);
+    assert!(repeated.stdout.contains("nothing was written"), "{repeated}");
 }
 
 #[test]
 #[ignore = "needs root"]
-fn what_is_asked_outlives_reloads_and_restarts_of_agents_and_of_haproxy() {
+fn overrides_survive_reloads_and_restarts() {
     let (fleet, servers) = serving();
     ask(&fleet, 1, &["drain", "app/s8101"]);
     ask(&fleet, 1, &["maint", "app/s8102"]);
@@ -151,9 +152,9 @@ fn what_is_asked_outlives_reloads_and_restarts_of_agents_and_of_haproxy() {
     fleet.apply_everywhere(1, &spec("second", &servers));
     fleet.wait_served("second");
     wait_for("the old processes have exited", PATIENCE, || {
-        let now = haproxies(&fleet);
-        let is_new = now.iter().all(|process| !before.contains(process));
-        is_new.then_some(()).ok_or_else(|| format!("{now:?}"))
+        let current = haproxies(&fleet);
+        let is_new = current.iter().all(|process| !before.contains(process));
+        is_new.then_some(()).ok_or_else(|| format!("{current:?}"))
     });
     assert_served_from(&fleet, &servers[3..]);
 
@@ -168,7 +169,7 @@ fn what_is_asked_outlives_reloads_and_restarts_of_agents_and_of_haproxy() {
     fleet.node(follower).haproxy().kill();
     fleet.wait_served_from(&[follower], &servers[3..]);
     assert_no_drift(&fleet);
-    // An agent that comes back to an HAProxy that died meanwhile starts it with all of that.
+    // If HAProxy died while the agent was down, the agent starts it with all overrides.
     fleet.kill_agent(follower);
     fleet.node(follower).haproxy().kill();
     fleet.restart(follower);
@@ -180,7 +181,7 @@ fn what_is_asked_outlives_reloads_and_restarts_of_agents_and_of_haproxy() {
     assert_served_from(&fleet, &servers);
 }
 
-/// A whole configuration of HAProxy's own, with the servers that [`spec`] has.
+/// Returns a spec with a complete `haproxy_cfg` that has the same servers as [`spec`].
 fn whole(marker: &str, servers: &[Backend]) -> String {
     let server = |server: &Backend| {
         let address = server.address();
@@ -207,7 +208,7 @@ backend app
 
 #[test]
 #[ignore = "needs root"]
-fn servers_that_stand_in_a_configuration_of_haproxys_own_are_asked_too() {
+fn overrides_apply_to_servers_in_haproxy_cfg() {
     let fleet = Fleet::builder().start();
     let servers = fleet.start_servers(8101..8104);
     fleet.apply_everywhere(1, &whole("first", &servers));
@@ -224,9 +225,9 @@ fn servers_that_stand_in_a_configuration_of_haproxys_own_are_asked_too() {
     let weight = fleet.client().run(&["server", "weight", "app/s8103", "5"]);
     let weight = weight.expect_code(2);
     assert!(weight.stderr.contains("change it there"), "{weight}");
-    let nobody = fleet.client().run(&["server", "drain", "app/s9"]);
-    let nobody = nobody.expect_code(2);
-    assert!(nobody.stderr.contains("s8101"), "{nobody}");
+    let unknown_server = fleet.client().run(&["server", "drain", "app/s9"]);
+    let unknown_server = unknown_server.expect_code(2);
+    assert!(unknown_server.stderr.contains("s8101"), "{unknown_server}");
 
     fleet.apply_everywhere(1, &whole("second", &servers));
     fleet.wait_served("second");
@@ -243,35 +244,35 @@ fn servers_that_stand_in_a_configuration_of_haproxys_own_are_asked_too() {
 
 #[test]
 #[ignore = "needs root"]
-fn what_is_asked_for_a_while_is_over_by_itself_also_without_a_majority() {
+fn timed_override_expires_even_without_a_quorum() {
     let (fleet, servers) = serving();
     let before = haproxies(&fleet);
     ask(&fleet, 1, &["maint", "app/s8101", "--for", "12s"]);
-    let held = overrides(&fleet, 1).revision.unwrap_or_default().revision;
+    let initial_revision = overrides(&fleet, 1).revision.unwrap_or_default().revision;
     assert_served_from(&fleet, &servers[1..]);
     fleet.wait_served_from(&fleet.numbers(), &servers);
     assert!(overrides(&fleet, 1).servers.is_empty());
     wait_for("the leader removes the expired override", PATIENCE, || {
         let revision = overrides(&fleet, 2).revision.unwrap_or_default();
-        let is_later = revision.revision != held && revision.author.contains("expiry");
+        let is_later = revision.revision != initial_revision && revision.author.contains("expiry");
         is_later
             .then_some(())
             .ok_or_else(|| format!("{revision:?}"))
     });
 
-    // No majority has to be there for it.
+    // Expiry needs no quorum.
     ask(&fleet, 1, &["drain", "app/s8102", "--for", "12s"]);
-    let last = fleet.follower();
+    let survivor = fleet.follower();
     for number in fleet.numbers() {
-        if number != last {
+        if number != survivor {
             fleet.kill_agent(number);
         }
     }
-    fleet.wait_served_from(&[last], &servers);
+    fleet.wait_served_from(&[survivor], &servers);
     assert_eq!(haproxies(&fleet), before, "no HAProxy was reloaded");
 }
 
-/// How far each node's clock is ahead of the others', as node `number` sees it; those that are apart.
+/// Returns the nodes with clock skew and their offsets in seconds, as reported by node `number`.
 fn clocks(fleet: &Fleet, number: usize) -> Result<Vec<(String, i64)>, String> {
     let nodes = fleet.status_of(number)?.nodes.into_iter();
     let ahead = nodes.filter_map(|node| Some((node.id, node.clock_ahead?.seconds)));
@@ -280,18 +281,18 @@ fn clocks(fleet: &Fleet, number: usize) -> Result<Vec<(String, i64)>, String> {
 
 #[test]
 #[ignore = "needs root"]
-fn what_is_asked_for_a_while_lasts_as_long_where_a_clock_is_wrong() {
+fn override_duration_ignores_a_skewed_follower_clock() {
     let (fleet, servers) = serving_with(clock::give);
-    let (leader, wrong) = (fleet.leader(), fleet.follower());
-    clock::set(fleet.node(wrong).settings(), 2 * 3_600);
+    let (leader, skewed) = (fleet.leader(), fleet.follower());
+    clock::set(fleet.node(skewed).settings(), 2 * 3_600);
     ask(&fleet, leader, &["maint", "app/s8101", "--for", "1h"]);
     assert_served_from(&fleet, &servers[1..]);
-    fleet.restart(wrong);
+    fleet.restart(skewed);
     fleet.wait_formed();
     assert_served_from(&fleet, &servers[1..]);
 
-    // Everybody hears of it.
-    let id = fleet.node(wrong).id();
+    // The skew is reported in the status.
+    let id = fleet.node(skewed).id();
     wait_for("the clock skew is reported", PATIENCE, || {
         match clocks(&fleet, leader)?.as_slice() {
             [(node, ahead)] if node == id && (7_190..7_210).contains(ahead) => Ok(()),
@@ -299,42 +300,42 @@ fn what_is_asked_for_a_while_lasts_as_long_where_a_clock_is_wrong() {
         }
     });
     let table = fleet.client_of(leader).run(&["status"]).expect_code(0);
-    let words = format!("{id}: its clock is 2 h ahead of the others'");
-    assert!(table.stdout.contains(&words), "{table}");
+    let expected = format!("{id}: its clock is 2 h ahead of the others'");
+    assert!(table.stdout.contains(&expected), "{table}");
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_leader_with_another_clock_takes_no_time_away_and_gives_none() {
+fn override_duration_survives_failover_to_a_skewed_leader() {
     let (fleet, servers) = serving_with(clock::give);
-    let first = fleet.leader();
-    let others = fleet.but(&[first]);
+    let old_leader = fleet.leader();
+    let others = fleet.but(&[old_leader]);
     for number in &others {
         clock::set(fleet.node(*number).settings(), 2 * 3_600);
     }
-    ask(&fleet, first, &["maint", "app/s8101", "--for", "1h"]);
-    fleet.kill_agent(first);
-    let next = fleet.leader();
+    ask(&fleet, old_leader, &["maint", "app/s8101", "--for", "1h"]);
+    fleet.kill_agent(old_leader);
+    let new_leader = fleet.leader();
     let drain = ["server", "drain", "app/s8102", "--for", "12s"];
-    fleet.client_of(next).run(&drain).expect_code(0);
+    fleet.client_of(new_leader).run(&drain).expect_code(0);
     fleet.wait_served_from(&others, &servers[2..]);
-    let list = overrides(&fleet, next).servers;
-    let left = list.iter().map(|server| {
+    let list = overrides(&fleet, new_leader).servers;
+    let durations = list.iter().map(|server| {
         let provenance = server.provenance.clone().unwrap_or_default();
         let (since, until) = (provenance.since, provenance.until);
         until.unwrap_or_default().seconds - since.unwrap_or_default().seconds
     });
-    assert_eq!(left.collect::<Vec<_>>(), [3_600, 12], "{list:#?}");
-    fleet.restart(first);
+    assert_eq!(durations.collect::<Vec<_>>(), [3_600, 12], "{list:#?}");
+    fleet.restart(old_leader);
     fleet.wait_formed();
-    // What was asked for twelve seconds is over, and the other is not, by whatever clock.
+    // On every clock, the 12-second override has expired and the one-hour override has not.
     fleet.wait_served_from(&fleet.numbers(), &servers[1..]);
     assert_served_from(&fleet, &servers[1..]);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn nodes_are_drained_and_shown_so_and_serve_on() {
+fn drained_node_is_reported_and_keeps_serving() {
     let (fleet, servers) = serving();
     let client = fleet.client();
     let drained = client.run(&["node", "drain", "n2", "--for", "2h", "-m", "kernel"]);
@@ -357,23 +358,23 @@ fn nodes_are_drained_and_shown_so_and_serve_on() {
         Ok(())
     });
     let table = client.run(&["status"]).expect_code(0);
-    for words in ["drained by ada (admin) until", "kernel"] {
-        assert!(table.stdout.contains(words), "{words:?} is not in {table}");
+    for expected in ["drained by ada (admin) until", "kernel"] {
+        assert!(table.stdout.contains(expected), "{expected:?} is not in {table}");
     }
     assert_served_from(&fleet, &servers);
-    let back = client.run(&["node", "undrain", "n2", "--output", "json"]);
-    let back: v1::WriteOverrideResponse = back.expect_code(0).json();
-    assert!(back.committed && !back.unchanged, "{back:#?}");
-    let again = client.run(&["node", "undrain", "n2", "--output", "json"]);
-    let again: v1::WriteOverrideResponse = again.expect_code(0).json();
-    assert!(again.unchanged, "{again:#?}");
+    let undrained = client.run(&["node", "undrain", "n2", "--output", "json"]);
+    let undrained: v1::WriteOverrideResponse = undrained.expect_code(0).json();
+    assert!(undrained.committed && !undrained.unchanged, "{undrained:#?}");
+    let repeated = client.run(&["node", "undrain", "n2", "--output", "json"]);
+    let repeated: v1::WriteOverrideResponse = repeated.expect_code(0).json();
+    assert!(repeated.unchanged, "{repeated:#?}");
 }
 
 #[test]
 #[ignore = "needs root"]
-fn what_is_not_there_is_answered_with_what_is_and_what_goes_is_kept_in_vain() {
+fn unknown_targets_are_rejected_and_orphaned_overrides_are_kept() {
     let (fleet, servers) = serving();
-    let run = |words: &[&str]| fleet.client().run(words);
+    let run = |args: &[&str]| fleet.client().run(args);
     run(&["node", "drain", "n9"]).expect_refusal(2, &["no node n9", "n1, n2, n3"]);
     run(&["server", "drain", "ap/s8101"]).expect_refusal(2, &["no backend ap", "app"]);
     run(&["server", "drain", "app/s810"]).expect_refusal(2, &["no server s810", "s8101"]);
@@ -383,20 +384,20 @@ fn what_is_not_there_is_answered_with_what_is_and_what_goes_is_kept_in_vain() {
     assert!(overrides(&fleet, 1).servers.is_empty());
 
     ask(&fleet, 1, &["maint", "app/s8101"]);
-    let ends = ["server", "weight", "app/s8101", "5", "--for", "1m"];
-    run(&ends).expect_refusal(2, &["end together"]);
+    let other_expiry = ["server", "weight", "app/s8101", "5", "--for", "1m"];
+    run(&other_expiry).expect_refusal(2, &["end together"]);
     fleet.apply_everywhere(1, &spec("second", &servers[1..]));
     fleet.wait_served_from(&fleet.numbers(), &servers[1..]);
-    let vain: BTreeSet<_> = overrides(&fleet, 2)
+    let ineffective: BTreeSet<_> = overrides(&fleet, 2)
         .servers
         .into_iter()
         .map(|item| item.without_effect)
         .collect();
     assert!(
-        vain.iter().all(|words| words.contains("no server s8101")) && vain.len() == 1,
-        "{vain:?}"
+        ineffective.iter().all(|words| words.contains("no server s8101")) && ineffective.len() == 1,
+        "{ineffective:?}"
     );
-    // When it comes back, so does what was asked of it.
+    // When the server returns, its override applies again.
     fleet.apply_everywhere(1, &spec("third", &servers));
     fleet.wait_served("third");
     fleet.wait_served_from(&fleet.numbers(), &servers[1..]);
@@ -405,62 +406,62 @@ fn what_is_not_there_is_answered_with_what_is_and_what_goes_is_kept_in_vain() {
 
 #[test]
 #[ignore = "needs root"]
-fn without_a_majority_nothing_is_done_by_hand() {
+fn overrides_require_a_quorum() {
     let (fleet, servers) = serving();
     ask(&fleet, 1, &["drain", "app/s8101"]);
-    let last = fleet.follower();
+    let survivor = fleet.follower();
     for number in fleet.numbers() {
-        if number != last {
+        if number != survivor {
             fleet.kill_agent(number);
         }
     }
-    assert_eq!(fleet.leader(), last);
-    let client = fleet.client_of(last);
-    for words in [
+    assert_eq!(fleet.leader(), survivor);
+    let client = fleet.client_of(survivor);
+    for args in [
         &["server", "maint", "app/s8102"][..],
         &["server", "ready", "app/s8101"],
         &["node", "drain", "n1"],
     ] {
-        let refused = client.run(words).expect_code(3);
-        refused.expect_complaint(&["2", "needs"]);
+        let rejected = client.run(args).expect_code(3);
+        rejected.expect_complaint(&["2", "needs"]);
     }
     assert_served_from(&fleet, &servers[1..]);
     let forced = ["server", "maint", "app/s8102", "--force-without-majority"];
     client.run(&forced).expect_code(0);
-    fleet.wait_served_from(&[last], &servers[2..]);
+    fleet.wait_served_from(&[survivor], &servers[2..]);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn what_many_ask_at_once_is_all_done() {
+fn concurrent_overrides_are_all_applied() {
     let (fleet, servers) = serving();
-    let ask = |(index, server): (usize, &Backend)| {
+    let set_overrides = |(index, server): (usize, &Backend)| {
         let path = format!("app/s{}", server.address().port());
         let client = fleet.client_of(1 + index % 3);
-        for words in [
+        for args in [
             ["server", "weight", &path, "9"],
             ["server", "maint", &path, "-mx"],
         ] {
-            client.run(&words).expect_code(0);
+            client.run(&args).expect_code(0);
         }
     };
     std::thread::scope(|scope| {
         for numbered in servers[1..].iter().enumerate() {
-            scope.spawn(move || ask(numbered));
+            scope.spawn(move || set_overrides(numbered));
         }
     });
     let list = overrides(&fleet, fleet.leader()).servers;
     assert_eq!(list.len(), servers.len() - 1, "{list:#?}");
     for server in &list {
-        let asked = (server.state(), server.weight);
-        assert_eq!(asked, (v1::ServerState::Maint, Some(9)), "{list:#?}");
+        let actual = (server.state(), server.weight);
+        assert_eq!(actual, (v1::ServerState::Maint, Some(9)), "{list:#?}");
     }
     fleet.wait_served_from(&fleet.numbers(), &servers[..1]);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn viewers_see_and_operators_do() {
+fn viewers_read_overrides_and_operators_write_them() {
     let (fleet, servers) = serving();
     let follower = fleet.follower();
     fleet.authority().person("vera", "viewer");
@@ -469,16 +470,16 @@ fn viewers_see_and_operators_do() {
         fleet.client_as("vera", &[follower]),
         fleet.client_as("olaf", &[follower]),
     );
-    for words in [
+    for args in [
         &["server", "maint", "app/s8101"][..],
         &["server", "ready", "app/s8101"],
         &["server", "weight", "app/s8101", "1"],
         &["node", "drain", "n1"],
         &["node", "undrain", "n1"],
     ] {
-        let denied = vera.run(words).expect_code(3);
+        let denied = vera.run(args).expect_code(3);
         denied.expect_complaint(&["operator"]);
-        olaf.run(words).expect_code(0);
+        olaf.run(args).expect_code(0);
     }
     vera.run(&["overrides"]).expect_code(0);
     let list = overrides(&fleet, follower);

@@ -1,4 +1,4 @@
-//! The dashboard's pages fit every screen, find what somebody looks for, and do what they show.
+//! Browser tests of the dashboard: layout, accessibility, search, forms and sign-in.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -9,41 +9,40 @@ use hafleet_tests::fleet::PATIENCE;
 use hafleet_tests::machine::{hafleet, python, repository};
 use hafleet_tests::{Fleet, wait_until};
 
-/// Has `steps` of `test_pages.py` use the pages of `fleet`, which are told of `path`.
-fn drive(fleet: &Fleet, steps: &str, path: &Path) {
+/// Runs `scenario` of `test_pages.py` against the dashboard of `fleet`. The script receives `path` in `FILE`.
+fn drive(fleet: &Fleet, scenario: &str, path: &Path) {
     let Some(python) = python() else { return };
-    let person = |name: &str, role: &str| fleet.authority().person(name, role);
+    let user = |name: &str, role: &str| fleet.authority().person(name, role);
     let mut command = Command::new(python);
     command
         .arg("-B")
         .arg(repository().join("tests/python/test_pages.py"))
-        .arg(steps)
+        .arg(scenario)
         .env("HAFLEET", hafleet())
         .env("HAFLEET_ENDPOINT", fleet.node(1).endpoint())
-        .env("ADMIN", person("boss", "admin"))
-        .env("OPERATOR", person("otto", "operator"))
+        .env("ADMIN", user("boss", "admin"))
+        .env("OPERATOR", user("otto", "operator"))
         .env("FILE", path);
     fleet.client().finish(command).expect_code(0);
 }
 
-/// Applies `spec`, and waits until it runs.
 fn apply(fleet: &Fleet, spec: &str) {
     fleet.apply_everywhere(1, spec);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn all_of_each_page_can_be_seen_on_a_phone_and_on_a_desk() {
+fn pages_fit_phone_and_desktop_screens() {
     drive(&wordy(), "fit", Path::new(""));
 }
 
 #[test]
 #[ignore = "needs root"]
-fn pages_can_be_used_without_seeing_and_offer_nothing_that_is_denied() {
+fn pages_are_accessible_and_hide_forbidden_actions() {
     drive(&wordy(), "read", Path::new(""));
 }
 
-/// A fleet whose names and lines are longer than a screen is wide.
+/// Starts a fleet whose names and comments are wider than a screen.
 fn wordy() -> Fleet {
     let fleet = Fleet::builder().nodes(1).start();
     let server = fleet.outside_address();
@@ -67,7 +66,7 @@ fn wordy() -> Fleet {
 
 #[test]
 #[ignore = "needs root"]
-fn a_form_acts_on_what_stands_above_it_or_refuses() {
+fn forms_act_on_the_displayed_state_or_fail() {
     let fleet = Fleet::builder().nodes(1).start();
     let _servers = fleet.start_servers([8101, 8102]);
     let server = fleet.outside_address();
@@ -94,7 +93,7 @@ fn a_form_acts_on_what_stands_above_it_or_refuses() {
 
 #[test]
 #[ignore = "needs root"]
-fn one_of_300_backends_is_found_and_in_sight() {
+fn search_finds_one_of_300_backends() {
     let fleet = Fleet::builder().nodes(1).start();
     let server = fleet.outside_address();
     let mut spec = "version: 1\nbackends:\n".to_owned();
@@ -111,7 +110,7 @@ fn one_of_300_backends_is_found_and_in_sight() {
 
 #[test]
 #[ignore = "needs root"]
-fn who_is_out_after_a_restart_is_told_so_and_led_back_in() {
+fn user_is_prompted_to_sign_in_after_an_agent_restart() {
     let fleet = Fleet::builder().nodes(1).settings(|settings| {
         let listen = format!("{}:7443", settings.address);
         settings.parts.push(format!(
@@ -120,13 +119,13 @@ fn who_is_out_after_a_restart_is_told_so_and_led_back_in() {
     });
     let fleet = fleet.start();
     apply(&fleet, "version: 1\n");
-    let inside = fleet.scratch().new_path("inside");
+    let signed_in_marker = fleet.scratch().new_path("inside");
     thread::scope(|scope| {
-        let driven = scope.spawn(|| drive(&fleet, "come_back", &inside));
+        let browser = scope.spawn(|| drive(&fleet, "come_back", &signed_in_marker));
         wait_until("the browser has signed in", 2 * PATIENCE, || {
-            inside.exists() || driven.is_finished()
+            signed_in_marker.exists() || browser.is_finished()
         });
         fleet.restart(1);
-        driven.join().expect("a browser");
+        browser.join().expect("a browser");
     });
 }

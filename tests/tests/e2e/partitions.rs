@@ -1,4 +1,5 @@
-//! A partitioned leader that still reaches AWS takes nothing from its successor (invariant I21), and a minority gains no quorum.
+//! A partitioned leader that still reaches AWS does not undo its successor's changes (invariant I21), and a minority
+//! gains no quorum.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -37,7 +38,7 @@ fn address(fleet: &Fleet, number: usize) -> IpAddr {
     fleet.node(number).address().into()
 }
 
-/// Waits until the leader holds the name and has published all nodes, and returns the leader.
+/// Waits until the leader owns the DNS name and has published all nodes, and returns the leader.
 fn settle(fleet: &Fleet, route53: &Witness) -> usize {
     fleet.wait_formed();
     wait_for("the leader has published all nodes", PATIENCE, || {
@@ -66,28 +67,28 @@ fn isolate_leader(fleet: &Fleet, route53: &Witness, partition: Partition) -> usi
             || {},
         );
     }
-    let own = fleet.node(leader).address();
+    let leader_address = fleet.node(leader).address();
     for other in fleet.but(&[leader]) {
         let other = fleet.node(other).address();
         if partition != Partition::IncomingOnly {
-            fleet.network().cut_one_way(own, other);
+            fleet.network().cut_one_way(leader_address, other);
         }
         if partition != Partition::OutgoingOnly {
-            fleet.network().cut_one_way(other, own);
+            fleet.network().cut_one_way(other, leader_address);
         }
     }
     leader
 }
 
 fn heal(fleet: &Fleet, leader: usize, partition: Partition) {
-    let own = fleet.node(leader).address();
+    let leader_address = fleet.node(leader).address();
     for other in fleet.but(&[leader]) {
         let other = fleet.node(other).address();
         if partition != Partition::IncomingOnly {
-            fleet.network().heal_one_way(own, other);
+            fleet.network().heal_one_way(leader_address, other);
         }
         if partition != Partition::OutgoingOnly {
-            fleet.network().heal_one_way(other, own);
+            fleet.network().heal_one_way(other, leader_address);
         }
     }
 }
@@ -148,7 +149,7 @@ fn symmetric_partition_keeps_the_majority_in_service() {
 
 #[test]
 #[ignore = "needs root"]
-fn leader_that_cannot_send_takes_nothing_back() {
+fn leader_that_cannot_send_reclaims_nothing() {
     if is_long() {
         partition_repeatedly(Partition::OutgoingOnly);
     }
@@ -156,7 +157,7 @@ fn leader_that_cannot_send_takes_nothing_back() {
 
 #[test]
 #[ignore = "needs root"]
-fn leader_that_cannot_receive_takes_nothing_back() {
+fn leader_that_cannot_receive_reclaims_nothing() {
     if is_long() {
         partition_repeatedly(Partition::IncomingOnly);
     }
@@ -190,7 +191,7 @@ fn isolated_leader_keeps_the_peer_whose_connection_breaks_first() {
         panic!("the fleet has three nodes");
     };
 
-    // The leader notices a closed connection at once, and dropped packets only after a timeout.
+    // The leader detects a closed connection immediately, but dropped packets only after a timeout.
     fleet
         .network()
         .cut(fleet.node(leader).address(), fleet.node(second).address());
@@ -207,7 +208,7 @@ fn isolated_leader_keeps_the_peer_whose_connection_breaks_first() {
     });
     let batches = route53.batches().into_iter();
     for batch in batches.filter(|batch| batch.from == isolated && batch.answered >= cut_at) {
-        // Once the failure detector reports both peers, the leader cannot tell a partition from their failure.
+        // Once the failure detector reports both peers, the leader cannot distinguish a partition from their failure.
         let published = batch.addresses(NAME).unwrap_or_default();
         let is_kept = |number| published.contains(&address(fleet, number));
         assert!(is_kept(first) || !is_kept(second), "{batch:#?}");
@@ -235,8 +236,8 @@ fn new_nodes_give_a_minority_a_quorum_only_after_the_majority_is_terminated() {
             format!("{REGION}/{instance}"),
         );
     }
-    let wait_status = |what, condition: &dyn Fn(&hafleet_api::v1::FleetStatus) -> bool| {
-        wait_until(what, PATIENCE, || {
+    let wait_status = |description, condition: &dyn Fn(&hafleet_api::v1::FleetStatus) -> bool| {
+        wait_until(description, PATIENCE, || {
             fleet.status_of(1).is_ok_and(|status| condition(&status))
         });
     };

@@ -1,4 +1,4 @@
-//! Certificates while a fleet runs: renewed, expired, taken back, obtained by a token; and who may call what.
+//! Certificate renewal, expiry and revocation in a running fleet, and role-based access control.
 
 mod tokens;
 
@@ -18,11 +18,11 @@ fn text(path: &Path) -> &str {
     path.to_str().expect("a path of plain characters")
 }
 
-/// `hafleet pki` with the authority of `fleet`, in the name of an administrator.
-fn pki(fleet: &Fleet, words: &[&str]) -> hafleet_tests::Finished {
-    let authority = fleet.authority().directory();
-    let words = [&["pki"], words, &["--authority", text(&authority)]].concat();
-    fleet.client().run(&words)
+/// Runs `hafleet pki` as an admin, with the root CA of `fleet`.
+fn pki(fleet: &Fleet, args: &[&str]) -> hafleet_tests::Finished {
+    let ca_directory = fleet.authority().directory();
+    let args = [&["pki"], args, &["--authority", text(&ca_directory)]].concat();
+    fleet.client().run(&args)
 }
 
 fn node_of(client: &Client<'_>, id: &str) -> Option<v1::NodeStatus> {
@@ -30,7 +30,7 @@ fn node_of(client: &Client<'_>, id: &str) -> Option<v1::NodeStatus> {
     status.nodes.into_iter().find(|node| node.id == id)
 }
 
-/// The certificate that the agent of node `number` shows, as it says itself.
+/// Returns the certificate that the agent of node `number` reports as in use.
 fn certificate_of(fleet: &Fleet, number: usize) -> v1::NodeCertificate {
     let id = fleet.node(number).id().to_owned();
     wait_for("the agent reports its certificate", PATIENCE, || {
@@ -39,11 +39,11 @@ fn certificate_of(fleet: &Fleet, number: usize) -> v1::NodeCertificate {
     })
 }
 
-fn wait_dead(fleet: &Fleet, by: &[usize], number: usize) {
+fn wait_dead(fleet: &Fleet, observers: &[usize], number: usize) {
     let id = fleet.node(number).id().to_owned();
-    for witness in by {
+    for observer in observers {
         wait_until("the node is reported dead", PATIENCE, || {
-            let node = node_of(&fleet.client_of(*witness), &id);
+            let node = node_of(&fleet.client_of(*observer), &id);
             node.is_some_and(|node| node.liveness() == node_status::Liveness::Dead)
         });
     }
@@ -51,7 +51,7 @@ fn wait_dead(fleet: &Fleet, by: &[usize], number: usize) {
 
 #[test]
 #[ignore = "needs root"]
-fn certificates_are_renewed_under_a_running_fleet() {
+fn certificates_are_renewed_without_a_restart() {
     let (fleet, _) = Fleet::serving();
     let agents = || {
         let numbers = fleet.numbers().into_iter();
@@ -72,7 +72,7 @@ fn certificates_are_renewed_under_a_running_fleet() {
         });
         assert!(!certificate_of(&fleet, number).ending);
     }
-    // Whoever still shows an old one, in an open connection too, is out from here on.
+    // Revoking the old serials locks out any node that still uses one, even on an open connection.
     let serials: Vec<_> = old.iter().flat_map(|old| ["--serial", old]).collect();
     pki(&fleet, &[&["revoke", "--publish"], &serials[..]].concat()).expect_code(0);
     wait_until("all nodes have the revocation list", PATIENCE, || {
@@ -86,19 +86,19 @@ fn certificates_are_renewed_under_a_running_fleet() {
     fleet.apply_everywhere(2, &fleet.spec("second"));
     assert!(agents().eq(before), "no agent was restarted");
 
-    // The certificate of another node is not taken, and said to be wrong.
+    // The agent rejects another node's certificate, and reports the error.
     let identity = fleet.node(1).settings().identity.clone();
-    let good = certificate_of(&fleet, 1).serial;
-    let own = fs::read(identity.join("cert.pem")).expect("a certificate");
+    let valid_serial = certificate_of(&fleet, 1).serial;
+    let own_certificate = fs::read(identity.join("cert.pem")).expect("a certificate");
     let other = fleet.node(2).settings().identity.join("cert.pem");
     fs::copy(other, identity.join("cert.pem")).expect("a copy");
     wait_until("the wrong certificate is reported", PATIENCE, || {
         certificate_of(&fleet, 1).error.contains("cert.pem")
     });
-    assert_eq!(certificate_of(&fleet, 1).serial, good);
-    let shown = fleet.client().run(&["status"]).expect_code(0);
-    assert!(shown.stdout.contains("n1: certificate: "), "{shown}");
-    fs::write(identity.join("cert.pem"), own).expect("the certificate again");
+    assert_eq!(certificate_of(&fleet, 1).serial, valid_serial);
+    let status = fleet.client().run(&["status"]).expect_code(0);
+    assert!(status.stdout.contains("n1: certificate: "), "{status}");
+    fs::write(identity.join("cert.pem"), own_certificate).expect("the certificate again");
     wait_until(
         "the certificate error clears",
         PATIENCE,
@@ -109,11 +109,11 @@ fn certificates_are_renewed_under_a_running_fleet() {
 
 #[test]
 #[ignore = "needs root"]
-fn an_expired_certificate_is_refused_and_both_sides_say_so() {
+fn expired_certificate_is_rejected_and_logged_on_both_sides() {
     let fleet = Fleet::builder().nodes(2).start();
-    let short = fleet.scratch().directory("short").join("n2");
+    let short_lived = fleet.scratch().directory("short").join("n2");
     let address = fleet.node(2).address().to_string();
-    let words = [
+    let args = [
         "issue",
         "--node",
         "n2",
@@ -123,51 +123,51 @@ fn an_expired_certificate_is_refused_and_both_sides_say_so() {
         "8s",
         "--out",
     ];
-    pki(&fleet, &[&words[..], &[text(&short)]].concat()).expect_code(0);
+    pki(&fleet, &[&args[..], &[text(&short_lived)]].concat()).expect_code(0);
     let identity = fleet.node(2).settings().identity.clone();
     for file in ["key.pem", "cert.pem"] {
-        fs::copy(short.join(file), identity.join(file)).expect("a copy");
+        fs::copy(short_lived.join(file), identity.join(file)).expect("a copy");
     }
-    let ending = wait_for("the certificate is reported as expiring", PATIENCE, || {
-        let shown = certificate_of(&fleet, 2);
-        if shown.ending {
-            Ok(shown)
+    let expiring = wait_for("the certificate is reported as expiring", PATIENCE, || {
+        let certificate = certificate_of(&fleet, 2);
+        if certificate.ending {
+            Ok(certificate)
         } else {
-            Err(format!("{shown:?}"))
+            Err(format!("{certificate:?}"))
         }
     });
-    let shown = fleet.client().run(&["status"]).expect_code(0);
+    let status = fleet.client().run(&["status"]).expect_code(0);
     assert!(
-        shown.stdout.contains("n2: its certificate ends at"),
-        "{shown}"
+        status.stdout.contains("n2: its certificate ends at"),
+        "{status}"
     );
     fleet.node(2).wait_logged("certificate ends soon");
 
-    let until = ending.not_after.expect("an end").seconds;
+    let expires_at = expiring.not_after.expect("an end").seconds;
     wait_until("the certificate has expired", PATIENCE, || {
         std::time::SystemTime::UNIX_EPOCH
             .elapsed()
-            .is_ok_and(|now| now.as_secs().cast_signed() > until)
+            .is_ok_and(|now| now.as_secs().cast_signed() > expires_at)
     });
-    // Connections that are open go on; those of an agent that starts again are new.
+    // Open connections stay up, so a restart is needed to force new handshakes.
     fleet.restart(1);
     fleet
         .node(2)
         .wait_logged("refused us: the certificate has expired");
     fleet.node(1).wait_logged("expired or is not valid yet");
     fleet.node(1).wait_logged("hafleet pki renew");
-    // Renewed, it is back, without a restart.
+    // After a renewal the node reconnects without a restart.
     pki(&fleet, &["renew", text(&identity)]).expect_code(0);
     fleet.wait_formed();
 }
 
 #[test]
 #[ignore = "needs root"]
-fn whoever_is_revoked_leaves_and_stays_out() {
+fn revoked_nodes_and_users_stay_locked_out() {
     let (fleet, _) = Fleet::serving();
     fleet.authority().person("eve", "operator");
-    let eve = |numbers: &[usize]| fleet.client_as("eve", numbers).run(&["status"]);
-    eve(&[1]).expect_code(0);
+    let status_as_eve = |numbers: &[usize]| fleet.client_as("eve", numbers).run(&["status"]);
+    status_as_eve(&[1]).expect_code(0);
     pki(&fleet, &["revoke", "--node", "n9"]).expect_refusal(2, &["n9"]);
     pki(
         &fleet,
@@ -179,52 +179,52 @@ fn whoever_is_revoked_leaves_and_stays_out() {
     fleet
         .node(3)
         .wait_logged("refused us: the certificate has been revoked");
-    let wait_refused = |number: usize| {
+    let wait_rejected = |number: usize| {
         wait_until(
             "the node rejects the revoked user",
             PATIENCE,
             || {
-                let refused = eve(&[number]);
-                refused.code == Some(3) && refused.stderr.contains("has been revoked")
+                let rejected = status_as_eve(&[number]);
+                rejected.code == Some(3) && rejected.stderr.contains("has been revoked")
             },
         );
     };
-    wait_refused(1);
-    wait_refused(2);
+    wait_rejected(1);
+    wait_rejected(2);
     let second = fleet.apply(1, &fleet.spec("second"));
     fleet.wait_applied(&[1, 2], &second);
 
-    // After a restart of either side too.
+    // The revocation survives a restart of either side.
     fleet.restart(3);
     fleet.restart(1);
     wait_until(
         "the restarted agent has the revocation list",
         PATIENCE,
         || {
-            let refused = eve(&[1]);
-            assert_ne!(refused.code, Some(0), "{refused}");
-            refused.code == Some(3) && refused.stderr.contains("has been revoked")
+            let rejected = status_as_eve(&[1]);
+            assert_ne!(rejected.code, Some(0), "{rejected}");
+            rejected.code == Some(3) && rejected.stderr.contains("has been revoked")
         },
     );
     wait_dead(&fleet, &[2, 1], 3);
 
-    // An older list, and one of another authority, change nothing.
+    // Neither an already published list nor a list from another root CA changes anything.
     let list = fleet.authority().directory().join("revocations.pem");
     let publish = |file: &Path| {
         fleet
             .client()
             .run(&["pki", "publish-revocations", text(file)])
     };
-    let again = publish(&list).expect_code(0);
-    assert!(again.stdout.contains("already"), "{again}");
+    let repeated = publish(&list).expect_code(0);
+    assert!(repeated.stdout.contains("already"), "{repeated}");
     pki(&fleet, &["revoke", "--serial", "0a1b"]).expect_code(0);
-    let words = ["pki", "publish-revocations", text(&list)];
-    let answered = Terminal::answered(&fleet.client(), &words, "holds for good: ", "n\n");
-    assert_eq!(answered, Some(3));
+    let args = ["pki", "publish-revocations", text(&list)];
+    let exit_code = Terminal::answered(&fleet.client(), &args, "holds for good: ", "n\n");
+    assert_eq!(exit_code, Some(3));
     let root = fleet.scratch().directory("foreign");
-    let foreign = hafleet_tests::authority::Authority::create("shop", root);
-    let directory = foreign.directory();
-    let words = [
+    let foreign_ca = hafleet_tests::authority::Authority::create("shop", root);
+    let directory = foreign_ca.directory();
+    let args = [
         "pki",
         "revoke",
         "--serial",
@@ -232,13 +232,13 @@ fn whoever_is_revoked_leaves_and_stays_out() {
         "--authority",
         text(&directory),
     ];
-    fleet.client().run(&words).expect_code(0);
+    fleet.client().run(&args).expect_code(0);
     publish(&directory.join("revocations.pem")).expect_refusal(2, &["not signed"]);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn agents_hold_everybody_to_their_role_and_note_who_tried_what() {
+fn roles_are_enforced_and_denials_are_audited() {
     let fleet = Fleet::builder()
         .nodes(2)
         .settings(|settings| {
@@ -249,7 +249,7 @@ fn agents_hold_everybody_to_their_role_and_note_who_tried_what() {
     let paths = || {
         SERVICES.iter().flat_map(|(service, methods)| {
             let methods = methods.iter();
-            methods.map(move |(method, needed, _)| (format!("/{service}/{method}"), *needed))
+            methods.map(move |(method, required, _)| (format!("/{service}/{method}"), *required))
         })
     };
     let node = fleet.node(1).settings().identity.clone();
@@ -267,23 +267,23 @@ fn agents_hold_everybody_to_their_role_and_note_who_tried_what() {
     ];
     let mut denied = 0;
     for (role, identity) in callers {
-        let stranger = Stranger::new(fleet.node(1), &identity);
-        for (path, needed) in paths() {
-            let may = match (needed, role) {
+        let raw_client = Stranger::new(fleet.node(1), &identity);
+        for (path, required) in paths() {
+            let is_allowed = match (required, role) {
                 (Needed::Anyone, _) | (Needed::Node | Needed::NodeOr(_), None) => true,
-                (Needed::Role(least) | Needed::NodeOr(least), Some(role)) => role >= least,
+                (Needed::Role(minimum) | Needed::NodeOr(minimum), Some(role)) => role >= minimum,
                 (Needed::Role(_), None) | (Needed::Node, Some(_)) | (Needed::NodeFor(_), _) => {
                     false
                 }
             };
-            // What is allowed is tried elsewhere, with arguments that make sense.
-            if !may {
-                let answer = stranger.call(fleet.node(2), path.clone().leak(), vec![vec![]]);
-                let code = answer.as_ref().map_err(tonic::Status::code).map(|_| ());
+            // Other tests cover the permitted calls, with valid arguments.
+            if !is_allowed {
+                let response = raw_client.call(fleet.node(2), path.clone().leak(), vec![vec![]]);
+                let code = response.as_ref().map_err(tonic::Status::code).map(|_| ());
                 assert_eq!(
                     code,
                     Err(Code::PermissionDenied),
-                    "{role:?} {path}: {answer:?}"
+                    "{role:?} {path}: {response:?}"
                 );
                 denied += 1;
             }
@@ -324,11 +324,11 @@ fn agents_hold_everybody_to_their_role_and_note_who_tried_what() {
         let is_leader = record.node_id == leader;
         assert_eq!(record.via.is_empty(), !is_leader, "{record:?}");
     }
-    let refused = fleet.client_as("vic", &[1]).run(&["audit"]);
-    refused.expect_refusal(3, &["operator"]);
+    let rejected = fleet.client_as("vic", &[1]).run(&["audit"]);
+    rejected.expect_refusal(3, &["operator"]);
     let file = fleet.node(2).settings().home.join("audit.jsonl");
     let lines = fs::read_to_string(file).expect("an audit log");
     assert!(lines.lines().count() >= denied, "{lines}");
-    let read = |line| serde_json::from_str::<v1::AuditRecord>(line).expect("a record");
-    assert!(lines.lines().map(read).all(|record| record.node_id == "n2"));
+    let parse = |line| serde_json::from_str::<v1::AuditRecord>(line).expect("a record");
+    assert!(lines.lines().map(parse).all(|record| record.node_id == "n2"));
 }
