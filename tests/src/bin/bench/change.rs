@@ -64,7 +64,7 @@ pub(crate) fn measure(rounds: impl Fn(u32) -> u32, part: &str) -> Vec<Figure> {
             }
             (1, _) => {
                 let memory = count(fleet.node(1).agent_process().resident_bytes()) / 1e6;
-                let what = format!("memory of an agent with {servers} servers after these");
+                let what = format!("agent memory afterwards, {servers} servers");
                 figures.push(Figure::under(&what, memory, "MB", 60.0));
                 figures.push(noticed(&fleet, &name, 1));
             }
@@ -78,7 +78,7 @@ pub(crate) fn measure(rounds: impl Fn(u32) -> u32, part: &str) -> Vec<Figure> {
 /// A backend `big` of so many servers that nobody asks, one that answers, and `services` with a route each.
 pub(crate) fn spec(fleet: &Fleet, servers: usize, services: u32) -> String {
     let mut text = String::from("version: 1\nfrontends:\n  - name: web\n");
-    let mut line = |line: String| writeln!(text, "{line}").expect("text takes text");
+    let mut line = |line: String| writeln!(text, "{line}").expect("writing to a String cannot fail");
     line(
         "    binds: [{ address: node, port: 8080 }]\n    default_backend: app\n    routes:"
             .to_owned(),
@@ -120,18 +120,18 @@ impl Caller {
         let runtime = fleet.outside().run(|| {
             let mut builder = tokio::runtime::Builder::new_multi_thread();
             let builder = builder.worker_threads(1).enable_all();
-            builder.build().expect("a runtime")
+            builder.build().expect("the runtime starts")
         });
         let client = fleet.client_of(1);
         let identity = client.identity.expect("the fleet's client has an identity");
         let credentials = Credentials::load(&IdentityFiles::from_directory(&identity));
-        let credentials = credentials.expect("its certificate can be read");
+        let credentials = credentials.expect("the client certificate is readable");
         let endpoint = fleet.node(1).endpoint();
         // Sockets stay in the namespace in which they were made.
         let connection = fleet.outside().run(|| {
             runtime.block_on(async { connect(&credentials, &endpoint, Expected::AnyNode).await })
         });
-        let channel = connection.expect("node 1 answers").channel;
+        let channel = connection.expect("node 1 accepts the connection").channel;
         Self {
             admin: hafleet_api::client(channel),
             runtime,
@@ -152,7 +152,7 @@ impl Caller {
             ..Default::default()
         };
         let written = self.runtime.block_on(self.admin.edit_spec(request));
-        written.expect("a server is added");
+        written.expect("the server is added");
     }
 
     pub(crate) fn apply(&mut self, spec: String) {
@@ -161,13 +161,13 @@ impl Caller {
             ..Default::default()
         };
         let written = self.runtime.block_on(self.admin.apply_spec(request));
-        written.expect("the spec is taken");
+        written.expect("the spec is accepted");
     }
 }
 
 pub(crate) fn runtime() -> Runtime {
     let mut builder = tokio::runtime::Builder::new_current_thread();
-    builder.enable_all().build().expect("a runtime")
+    builder.enable_all().build().expect("the runtime starts")
 }
 
 /// From the call until the HAProxies of all nodes have the server.
@@ -183,11 +183,11 @@ pub(crate) fn one_by_one(fleet: &Fleet, name: &str, rounds: u32, limit: f64) -> 
         let (answer, all) = timed(&homes, &server, || caller.add(&server));
         answered.push(answer);
         there.push(all);
-        progress("a server more", round, rounds, "HAProxy has it");
+        progress("add a server", round, rounds, "applied");
     }
-    let what = format!("{name}: one server more, all HAProxies have it, p50");
+    let what = format!("{name}: add a server, until all HAProxies have it, p50");
     Figure::under(&what, percentile_ms(&there, 50), "ms", limit).beside(format!(
-        "p99 {:.0} ms; answered after {:.0} ms",
+        "p99 {:.0} ms; API response after {:.0} ms",
         percentile_ms(&there, 99),
         percentile_ms(&answered, 50)
     ))
@@ -213,18 +213,18 @@ fn baseline(program: PathBuf, name: &str, servers: usize, rounds: u32) -> Figure
     let mut caller = Caller::new(&fleet);
     let homes = [fleet.node(1).settings().home.join("run")];
     let mut times = Vec::new();
-    for more in 1..=usize::try_from(rounds).expect("a few") {
+    for more in 1..=usize::try_from(rounds).expect("the round count fits in usize") {
         let text = spec(&fleet, servers + more, 0);
         let server = format!("s{}", servers + more - 1);
         times.push(timed(&homes, &server, || caller.apply(text)).1);
     }
-    let what = format!("{name}: the same by BASELINE, p50");
+    let what = format!("{name}: add a server with BASELINE, p50");
     Figure::plain(&what, percentile_ms(&times, 50), "ms")
 }
 
 /// The runtime socket of the HAProxy that serves, in an agent's directory `run`.
 pub(crate) fn newest(run: &Path) -> PathBuf {
-    let entries = std::fs::read_dir(run).expect("an agent has its directory");
+    let entries = std::fs::read_dir(run).expect("the agent's runtime directory exists");
     let sockets = entries.flatten().filter_map(|entry| {
         let name = entry.file_name().into_string().ok()?;
         let generation = name.strip_prefix("haproxy-")?.strip_suffix(".sock")?;
@@ -235,11 +235,11 @@ pub(crate) fn newest(run: &Path) -> PathBuf {
 
 /// The time since `begun` at which the last of the HAProxies behind `sockets` has `server`.
 async fn listed(sockets: Vec<PathBuf>, server: &str, begun: Instant) -> Duration {
-    let asked = Command::new(&["get", "weight", server]).expect("plain words");
+    let asked = Command::new(&["get", "weight", server]).expect("the command is valid");
     for socket in sockets {
         let socket = RuntimeSocket::new(socket);
         while !matches!(socket.ask(&asked).await, Ok(answer) if answer.contains("initial")) {
-            assert!(begun.elapsed() < LIMIT, "{server} never came");
+            assert!(begun.elapsed() < LIMIT, "timed out waiting for {server}");
             pause();
         }
     }
@@ -249,7 +249,7 @@ async fn listed(sockets: Vec<PathBuf>, server: &str, begun: Instant) -> Duration
 /// The time between two looks for what takes milliseconds, in a thread that has nothing else to do.
 #[expect(
     clippy::disallowed_methods,
-    reason = "tokio's timers count whole milliseconds"
+    reason = "tokio's timers have millisecond resolution"
 )]
 pub(crate) fn pause() {
     std::thread::sleep(Duration::from_micros(300));
@@ -263,7 +263,7 @@ fn in_a_row(fleet: &Fleet, rounds: u32) -> Figure {
         caller.add(&format!("row{round}"));
     }
     let rate = f64::from(rounds) / begun.elapsed().as_secs_f64();
-    Figure::over("changes by one caller, in a row", rate, "a second", 100.0)
+    Figure::over("change throughput, one sequential caller", rate, "per second", 100.0)
 }
 
 /// How many changes a second many callers make at once.
@@ -280,8 +280,8 @@ fn at_once(fleet: &Fleet, rounds: u32) -> Figure {
         }
     });
     let rate = f64::from(rounds * CALLERS) / begun.elapsed().as_secs_f64();
-    let name = format!("changes by {CALLERS} callers at once");
-    Figure::over(&name, rate, "a second", 400.0)
+    let name = format!("change throughput, {CALLERS} concurrent callers");
+    Figure::over(&name, rate, "per second", 400.0)
 }
 
 /// From the call with a new backend and its route to the first answer from there, while others are served.
@@ -299,15 +299,15 @@ fn with_a_reload(fleet: &Fleet, servers: usize, rounds: u32) -> Figure {
             answer.header("x-from").is_none().then_some(())
         };
         while is_there().is_none() {
-            assert!(begun.elapsed() < LIMIT, "{path} is not answered");
+            assert!(begun.elapsed() < LIMIT, "timed out waiting for a response at {path}");
             pass(Duration::from_millis(1));
         }
         times.push(begun.elapsed());
-        progress("a backend more", round, rounds, "it answers");
+        progress("add a backend", round, rounds, "served");
         pass(BETWEEN_RELOADS);
     }
     let outcome = load.stop();
-    let name = "a new backend with a route, to its first answer, p50";
+    let name = "add a backend and route, until the first response, p50";
     let figure = Figure::under(name, percentile_ms(&times, 50), "ms", 200.0);
     let beside = format!("{} of {} requests lost", outcome.failed(), outcome.sent);
     Figure {
@@ -336,8 +336,8 @@ fn noticed(fleet: &Fleet, name: &str, changes: u32) -> Figure {
         load.stop().percentile(99.9).as_secs_f64() * 1e3
     };
     let (quiet, busy) = (slowest(None), slowest(Some(changes)));
-    let what = format!("{name}: what others notice of {changes} changes a second, p99.9");
-    let beside = format!("{busy:.1} ms instead of {quiet:.1}, at {RATE} requests a second");
+    let what = format!("{name}: added request latency at {changes} changes/s, p99.9");
+    let beside = format!("{busy:.1} ms with changes, {quiet:.1} ms without, at {RATE} requests/s");
     Figure::under(&what, (busy - quiet).max(0.0), "ms", 2.0).beside(beside)
 }
 

@@ -22,11 +22,11 @@ const HELD: Duration = Duration::from_secs(30);
 pub(crate) fn measure(rounds: impl Fn(u32) -> u32) -> Vec<Figure> {
     let nodes = u8::try_from(rounds(50)).unwrap_or(50).max(3);
     let name = |what: &str| format!("{what}, {nodes} nodes with {SERVERS} servers each");
-    let shown = name("a matrix is there, p50");
+    let shown = name("page load, p50");
     let python = python();
     let lacks = python
         .is_none()
-        .then(|| "`make test-tools` installs the browser's driver".to_owned());
+        .then(|| "run `make test-tools` to install the browser driver".to_owned());
     if let Some(remedy) = lacks.or_else(|| neighbours::remedy_for(nodes)) {
         return vec![Figure::missing(&shown, "ms", &remedy)];
     }
@@ -40,10 +40,10 @@ pub(crate) fn measure(rounds: impl Fn(u32) -> u32) -> Vec<Figure> {
     let link = || {
         let login = ["dashboard", "login", "--output", "json"];
         let login: Value = fleet.client_of(1).run(&login).expect_code(0).json();
-        login["url"].as_str().expect("a link").to_owned()
+        login["url"].as_str().expect("a login URL").to_owned()
     };
     let run = |what: &str, number: u64, links: Vec<String>| -> Value {
-        let mut command = Command::new(python.as_ref().expect("see above"));
+        let mut command = Command::new(python.as_ref().expect("Python was found above"));
         command
             .arg("-B")
             .arg(repository().join("tests/python/bench_dashboard.py"));
@@ -52,13 +52,13 @@ pub(crate) fn measure(rounds: impl Fn(u32) -> u32) -> Vec<Figure> {
         let output = namespace.run(|| command.output().expect("python runs"));
         let said = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "{said}");
-        serde_json::from_slice(&output.stdout).expect("figures")
+        serde_json::from_slice(&output.stdout).expect("the script prints JSON")
     };
-    eprintln!("a matrix of {nodes} nodes and {SERVERS} servers, in a browser");
+    eprintln!("loading a backend page with {nodes} nodes and {SERVERS} servers in a browser");
     let figures = run("time", rounds(20).into(), vec![link()]);
     let figure = |name: &str| figures[name].as_f64().unwrap_or(f64::INFINITY);
 
-    eprintln!("{PAGES} pages that are open for {HELD:?}, and as long without them");
+    eprintln!("measuring for {HELD:?} each with and without {PAGES} open pages");
     let agent = fleet.node(1).agent_process();
     let cost = |work: &dyn Fn()| {
         let before = agent.processor_time();
@@ -73,22 +73,22 @@ pub(crate) fn measure(rounds: impl Fn(u32) -> u32) -> Vec<Figure> {
     let pages = format!("{PAGES} open pages");
     vec![
         Figure::under(&shown, figure("shown"), "ms", 300.0),
-        Figure::under(&name("it is renewed, p50"), figure("updated"), "ms", 100.0),
+        Figure::under(&name("refresh, p50"), figure("updated"), "ms", 100.0),
         Figure::under(
-            "the page with all that it loads",
+            "page size, including assets",
             figure("bytes") / 1e3,
             "kB",
             150.0,
         ),
         Figure::under(
-            &name(&format!("{pages}, the agent's processor time")),
+            &name(&format!("agent CPU with {pages}")),
             open - alone,
             "% of a core",
             3.0,
         )
-        .beside(format!("{open:.1}, and {alone:.1} without them")),
+        .beside(format!("{open:.1} with the pages, {alone:.1} without")),
         Figure::under(
-            &name(&format!("{pages}, its memory")),
+            &name(&format!("agent memory with {pages}")),
             count(more) / 1e6,
             "MB",
             10.0,

@@ -14,7 +14,7 @@ const BALANCERS: u32 = 1_000;
 /// Measures; `rounds` gives how often something is done, by how often it is done in full.
 pub(crate) fn measure(rounds: impl Fn(u32) -> u32) -> Vec<Figure> {
     let Some(python) = python() else {
-        eprintln!("no figures of ELB: `make test-tools` installs the client");
+        eprintln!("skipping the ELB benchmarks; run `make test-tools` to install boto3");
         return Vec::new();
     };
     let fleet = Fleet::builder().nodes(1).settings(elb::listen).start();
@@ -33,13 +33,13 @@ pub(crate) fn measure(rounds: impl Fn(u32) -> u32) -> Vec<Figure> {
     let figure = |name: &str| figures[name].as_f64().unwrap_or(f64::INFINITY);
     vec![
         Figure::under(
-            "a page of 400 of 1,000 load balancers, p50",
+            "list a page of 400 of 1,000 load balancers, p50",
             figure("page"),
             "ms",
             50.0,
         ),
         Figure::under(
-            "an instance more in one of 1,000, from the call to its first answer, p50",
+            "register an instance with one of 1,000 load balancers, until its first response, p50",
             figure("register"),
             "ms",
             100.0,
@@ -60,7 +60,7 @@ fn spec() -> String {
             20_000 + number,
             instances.join(", ")
         )
-        .expect("text takes text");
+        .expect("writing to a String cannot fail");
     }
     text.push_str("- name: shop\n  listeners: [{port: 8080, instance_port: 8101}]\n");
     text

@@ -115,7 +115,7 @@ pub(crate) fn table(figures: &[Figure]) -> String {
             text,
             "{name:<width$}  {value:>9} {unit:<10} {verdict:<16} {beside}"
         )
-        .expect("text takes text");
+        .expect("writing to a String cannot fail");
     }
     text
 }
@@ -137,7 +137,7 @@ pub(crate) fn percentile_ms(times: &[Duration], percent: u32) -> f64 {
     let rank = (sorted.len() * percent as usize).div_ceil(100).max(1);
     let time = sorted
         .get(rank - 1)
-        .expect("something was measured, and a percentile is at most 100");
+        .expect("there is at least one sample, and the percentile is at most 100");
     time.as_secs_f64() * 1e3
 }
 

@@ -7,7 +7,7 @@
     clippy::expect_used,
     clippy::print_stdout,
     clippy::print_stderr,
-    reason = "a program for people"
+    reason = "a command-line tool for developers"
 )]
 
 mod acme;
@@ -171,7 +171,7 @@ fn main() -> ExitCode {
         .flat_map(|group| group.measure(&arguments))
         .collect();
     print!("\n{}", figure::table(&figures));
-    let text = serde_json::to_string_pretty(&figures).expect("figures are plain values");
+    let text = serde_json::to_string_pretty(&figures).expect("the results are serializable");
     if let Err(error) = std::fs::write(&arguments.out, text + "\n") {
         eprintln!("{}: {error}", arguments.out.display());
         return ExitCode::FAILURE;

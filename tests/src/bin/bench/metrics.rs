@@ -49,7 +49,7 @@ fn spec() -> String {
     for number in 0..SERVERS {
         let (high, low) = (number / 250, number % 250 + 1);
         let server = format!("{{ name: s{number}, address: 10.9.{high}.{low}, port: 8080 }}");
-        writeln!(text, "      - {server}").expect("text takes text");
+        writeln!(text, "      - {server}").expect("writing to a String cannot fail");
     }
     text
 }
@@ -59,13 +59,13 @@ fn scrape(fleet: &Fleet, port: u16) -> (Duration, usize) {
     let address = SocketAddr::from(([127, 0, 0, 1], port));
     fleet.node(1).namespace().run(|| {
         let begun = Instant::now();
-        let mut connection = TcpStream::connect(address).expect("somebody listens");
+        let mut connection = TcpStream::connect(address).expect("the metrics port accepts connections");
         let question = "GET /metrics HTTP/1.0\r\nHost: 127.0.0.1\r\nConnection: close\r\n\r\n";
         connection
             .write_all(question.as_bytes())
-            .expect("a request is sent");
+            .expect("the request is sent");
         let mut answer = Vec::new();
-        connection.read_to_end(&mut answer).expect("an answer ends");
+        connection.read_to_end(&mut answer).expect("the response is complete");
         assert!(answer.starts_with(b"HTTP/1.0 200") || answer.starts_with(b"HTTP/1.1 200"));
         (begun.elapsed(), answer.len())
     })
@@ -74,7 +74,7 @@ fn scrape(fleet: &Fleet, port: u16) -> (Duration, usize) {
 fn scrapes(rounds: u32) -> Vec<Figure> {
     let fleet = watched();
     fleet.apply_everywhere(1, &spec());
-    eprintln!("{rounds} scrapes of {SERVERS} servers, each beside one of HAProxy's exporter");
+    eprintln!("{rounds} scrapes of {SERVERS} servers, alternating with HAProxy's exporter");
     let agent = fleet.node(1).agent_process();
     let (mut ours, mut theirs, mut used) = (Vec::new(), Vec::new(), Duration::ZERO);
     let mut sizes = (0, 0);
@@ -93,7 +93,7 @@ fn scrapes(rounds: u32) -> Vec<Figure> {
     let (own, exporter) = (mean(&ours), mean(&theirs));
     vec![
         Figure::under(
-            "a scrape, beside HAProxy's own exporter",
+            "scrape time relative to HAProxy's exporter",
             own / exporter,
             "x",
             1.3,
@@ -106,7 +106,7 @@ fn scrapes(rounds: u32) -> Vec<Figure> {
             percentile_ms(&theirs, 99)
         )),
         Figure::under(
-            "the agent's processor time for a scrape",
+            "agent CPU time per scrape",
             used.as_secs_f64() / f64::from(rounds) * 1e3,
             "ms",
             15.0,
@@ -126,13 +126,13 @@ fn memory(scrapes: u32) -> Figure {
         }
         count(fleet.node(1).agent_process().resident_bytes()) / 1e6
     };
-    eprintln!("memory of an agent over {scrapes} scrapes, and of one that nobody watches");
+    eprintln!("agent memory over {scrapes} scrapes, and without metrics export");
     let with = settled(&watched(), true);
     let baseline = env::var_os("BASELINE").map(PathBuf::from);
     let whose = if baseline.is_some() {
         "BASELINE"
     } else {
-        "this version unwatched"
+        "this version without export"
     };
     let plain = Fleet::builder().nodes(1).settings(move |settings| {
         if let Some(program) = &baseline {
@@ -141,19 +141,19 @@ fn memory(scrapes: u32) -> Figure {
     });
     let without = settled(&plain.start(), false);
     Figure::under(
-        "memory that it takes to be watched",
+        "memory overhead of metrics export",
         with - without,
         "MB",
         10.0,
     )
-    .beside(format!("{with:.1} MB, and {without:.1} MB of {whose}"))
+    .beside(format!("{with:.1} MB, against {without:.1} MB for {whose}"))
 }
 
 fn pushed(reloads: u32) -> Figure {
-    eprintln!("figures pushed over {reloads} reloads under load");
+    eprintln!("StatsD counters during {reloads} reloads under load");
     let compared = statsd::over_reloads(&watched(), reloads, 500);
     let wrong = compared.told.abs_diff(compared.answered);
-    let name = format!("answers that StatsD lost or invented, {reloads} reloads");
-    let beside = format!("{} told, {} answered", compared.told, compared.answered);
+    let name = format!("responses miscounted by StatsD during {reloads} reloads");
+    let beside = format!("{} reported by StatsD, {} received by clients", compared.told, compared.answered);
     Figure::exactly(&name, count(wrong), "", 0.0).beside(beside)
 }

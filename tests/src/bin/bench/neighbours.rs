@@ -10,7 +10,8 @@ pub(crate) fn remedy_for(nodes: u8) -> Option<String> {
     let known: u32 = known.trim().parse().ok()?;
     (known < needed).then(|| {
         format!(
-            "the kernel remembers {known} neighbours: raise net.ipv4.neigh.default.gc_thresh3 to {needed} and gc_thresh2 with it"
+            "the kernel's neighbour table is limited to {known} entries; raise \
+             net.ipv4.neigh.default.gc_thresh3 to {needed}, and gc_thresh2 to match"
         )
     })
 }

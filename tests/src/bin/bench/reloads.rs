@@ -35,8 +35,8 @@ pub(crate) fn measure(rounds: u32) -> Vec<Figure> {
         fleet.apply(1, &fleet.spec(&marker));
         let last = last
             .join()
-            .expect("the watch does not panic")
-            .expect("a spec is served within the limit");
+            .expect("the polling thread does not panic")
+            .expect("the spec is served before the timeout");
         served.push(last);
         reloads.look(&fleet);
         progress(
@@ -58,19 +58,19 @@ pub(crate) fn measure(rounds: u32) -> Vec<Figure> {
             kinds(&outcome)
         )),
         Figure::plain(
-            "the same without reloads",
+            "failed connections without reloads",
             count(control.failed()),
             "of all",
         )
         .beside(format!("of {}: {}", control.sent, kinds(&control))),
         Figure::plain(
-            "apply to served by all three under that load, p99",
+            "apply until served by all nodes under load, p99",
             percentile_ms(&served, 99),
             "ms",
         )
         .beside(format!("p50 {:.0} ms", percentile_ms(&served, 50))),
-        latency("latency under reloads, p99", &outcome),
-        latency("latency without reloads, p99", &control),
+        latency("request latency during reloads, p99", &outcome),
+        latency("request latency without reloads, p99", &control),
     ]
 }
 
@@ -88,7 +88,7 @@ fn start(fleet: &Fleet) -> Load {
 /// Lets `time` go by.
 pub(crate) fn pass(time: Duration) {
     let begun = Instant::now();
-    wait_until("time goes by", time + Duration::from_secs(1), || {
+    wait_until("the delay elapses", time + Duration::from_secs(1), || {
         begun.elapsed() >= time
     });
 }
@@ -125,7 +125,7 @@ fn handover(fleet: &Fleet) -> String {
 
 #[expect(
     clippy::cast_precision_loss,
-    reason = "counts of requests are far below 2^52"
+    reason = "counts are far below 2^52"
 )]
 pub(crate) fn count(requests: u64) -> f64 {
     requests as f64
@@ -168,6 +168,6 @@ impl Reloads {
 
 impl fmt::Display for Reloads {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} new processes seen", self.new)
+        write!(f, "{} new HAProxy processes", self.new)
     }
 }

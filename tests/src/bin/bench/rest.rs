@@ -23,7 +23,7 @@ pub(crate) fn measure() -> Vec<Figure> {
         .collect();
     fleet.apply_everywhere(1, &spec::marked("rest", &servers));
     pass(SETTLE);
-    eprintln!("agents at rest with {SERVERS} servers, for {WATCH:?}");
+    eprintln!("measuring idle agents with {SERVERS} servers for {WATCH:?}");
     let agents: Vec<_> = fleet
         .numbers()
         .into_iter()
@@ -49,19 +49,19 @@ pub(crate) fn measure() -> Vec<Figure> {
         .collect();
     let words = |values: &[f64]| {
         let values: Vec<_> = values.iter().map(|value| format!("{value:.2}")).collect();
-        format!("each: {}", values.join(", "))
+        format!("per node: {}", values.join(", "))
     };
     let most = |values: &[f64]| values.iter().copied().fold(0.0, f64::max);
     vec![
         Figure::under(
-            "agent's resident memory at rest",
+            "idle agent: resident memory",
             most(&memory),
             "MiB",
             40.0,
         )
         .beside(words(&memory)),
         Figure::under(
-            "agent's processor time at rest",
+            "idle agent: CPU",
             most(&cpu),
             "% of a core",
             1.0,
@@ -72,7 +72,7 @@ pub(crate) fn measure() -> Vec<Figure> {
 
 #[expect(
     clippy::cast_precision_loss,
-    reason = "sizes of processes are far below 2^52 bytes"
+    reason = "process sizes are far below 2^52 bytes"
 )]
 fn megabytes(bytes: u64) -> f64 {
     bytes as f64 / 1e6

@@ -47,7 +47,7 @@ pub(crate) fn measure(rounds: u32) -> Vec<Figure> {
         reloads.look(&fleet);
         let ms = last.as_secs_f64() * 1e3;
         progress(
-            "apply to served by all three nodes",
+            "apply until served by all nodes",
             round,
             rounds,
             &format!("{ms:.0} ms"),
@@ -63,23 +63,23 @@ pub(crate) fn measure(rounds: u32) -> Vec<Figure> {
     let most = percentile_ms(&served, 100);
     let ack = percentile_ms(&acknowledged, 50);
     vec![
-        Figure::plain("apply to served by all three, p50", p50, "ms")
+        Figure::plain("apply until served by all nodes, p50", p50, "ms")
             .beside(format!("{rounds} applies, {reloads}")),
         Figure::under(
-            "apply to served by all three, p99",
+            "apply until served by all nodes, p99",
             percentile_ms(&served, 99),
             "ms",
             1000.0,
         )
         .beside(format!(
-            "max {most:.0} ms; the command itself ended after {ack:.0} ms at p50"
+            "max {most:.0} ms; the command exited after {ack:.0} ms at p50"
         )),
         Figure::plain(
-            "the same right behind another apply, p50",
+            "the same directly after another apply, p50",
             percentile_ms(&hurried, 50),
             "ms",
         )
-        .beside("agents leave 2 s between reloads"),
+        .beside("reloads are at least 2 s apart"),
     ]
 }
 
@@ -91,9 +91,9 @@ fn apply(fleet: &Fleet, round: u32) -> (Duration, Duration) {
     let last = watch(fleet.outside(), targets(fleet), marker.clone(), begun);
     let applied = fleet.client_of(via).apply(&fleet.spec(&marker), &[]);
     written(&applied);
-    let last = last.join().expect("the watch does not panic");
+    let last = last.join().expect("the polling thread does not panic");
     (
-        last.expect("a spec is served within the limit"),
+        last.expect("the spec is served before the timeout"),
         applied.took,
     )
 }
@@ -118,7 +118,7 @@ pub(crate) fn watch(
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
-            .expect("a runtime");
+            .expect("the runtime starts");
         runtime.block_on(async {
             let mut waits = JoinSet::new();
             for target in targets {

@@ -28,17 +28,17 @@ pub(crate) fn measure(rounds: u32) -> Vec<Figure> {
         by_http.push(scene.arrive(round, "http"));
         let took = scene.arrive(round, "dns");
         by_dns.push(took);
-        let last = format!("the last after {} ms by DNS", took.as_millis());
-        progress("new names", round + 1, rounds, &last);
+        let last = format!("{} ms with DNS-01", took.as_millis());
+        progress("new certificates", round + 1, rounds, &last);
     }
     let figure = |how: &str, times: &[Duration], limit: f64| {
-        let name = format!("apply to a new certificate on all nodes, by {how}, p50");
+        let name = format!("apply until all nodes serve a new certificate, {how}, p50");
         let beside = format!("p99 {:.0} ms", percentile_ms(times, 99));
         Figure::under(&name, percentile_ms(times, 50), "ms", limit).beside(beside)
     };
     vec![
-        figure("HTTP", &by_http, 5_000.0),
-        figure("DNS", &by_dns, 10_000.0),
+        figure("HTTP-01", &by_http, 5_000.0),
+        figure("DNS-01", &by_dns, 10_000.0),
     ]
 }
 
@@ -95,13 +95,13 @@ impl Scene {
         let before = shown();
         let begun = Instant::now();
         fleet.apply(1, &spec);
-        wait_for("all nodes show a new certificate", PATIENCE, || {
+        wait_for("all nodes serve a new certificate", PATIENCE, || {
             let now = shown();
             let is_new = now
                 .iter()
                 .zip(&before)
                 .all(|(now, before)| now.is_some() && now != before);
-            is_new.then_some(()).ok_or("not all do")
+            is_new.then_some(()).ok_or("a node does not serve it yet")
         });
         begun.elapsed()
     }

@@ -14,7 +14,7 @@ use crate::figure::Figure;
 use crate::node::call::{Answer, Ask};
 use crate::node::site::Site;
 
-const NAME: &str = "handshakes that fail while a certificate is replaced";
+const NAME: &str = "failed handshakes during certificate replacement";
 /// Where the helper has HAProxy listen by TLS.
 const PORT: u16 = 8443;
 /// A handshake takes no longer.
@@ -31,7 +31,7 @@ fn failed(rounds: u32) -> Result<Figure, String> {
     let mut helper = site.helper()?;
     let target = Site::targets()
         .first()
-        .ok_or("the site has no address")?
+        .ok_or("the testbed has no address")?
         .ip();
     let target = SocketAddr::from((target, PORT));
     let config = WebTrust::anybody().map_err(|error| error.to_string())?;
@@ -49,7 +49,7 @@ fn failed(rounds: u32) -> Result<Figure, String> {
     is_over.store(true, Ordering::Relaxed);
     let (good, bad) = shake
         .join()
-        .map_err(|_| "the client has ended".to_owned())?;
+        .map_err(|_| "the client thread panicked".to_owned())?;
     match answer {
         Answer::Replaced { times } if good > 0 => {
             let beside = format!("of {} during {} replacements", good + bad, times.len());

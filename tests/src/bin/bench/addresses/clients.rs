@@ -63,8 +63,8 @@ impl Clients {
 
     pub(super) fn stop(self) -> Seen {
         self.stop.store(true, Ordering::Relaxed);
-        let announced = self.announced.join().expect("nothing in it panics");
-        let requests = self.requests.join().expect("nothing in it panics");
+        let announced = self.announced.join().expect("the thread does not panic");
+        let requests = self.requests.join().expect("the thread does not panic");
         let mut seen = Seen::default();
         for (begun, is_lost) in requests {
             seen.sent += 1;

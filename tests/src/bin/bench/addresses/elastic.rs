@@ -20,17 +20,17 @@ pub(super) fn measure(rounds: u32) -> Vec<Figure> {
         });
         let times: Vec<_> = times.collect();
         let of = |percent| percentile_ms(&times, percent) / 1e3;
-        let beside = format!("{rounds} machines, median {:.2} s", of(50));
+        let beside = format!("{rounds} rounds, median {:.2} s", of(50));
         Figure::under(&format!("{what}, p99"), of(99), "s", limit).beside(beside)
     };
     vec![
         of(
-            "leader's machine gone to its Elastic IP elsewhere",
+            "leader machine lost until its Elastic IP moves",
             true,
             4.5,
         ),
         of(
-            "another machine gone to its Elastic IP elsewhere",
+            "follower machine lost until its Elastic IP moves",
             false,
             2.5,
         ),
@@ -62,10 +62,10 @@ fn gone(elastic: &Elastic, is_leader: bool) -> Duration {
     fleet.wait_formed();
     let begun = Instant::now();
     fleet.cut_off(holder);
-    wait_for("the address is elsewhere", LIMIT, || {
+    wait_for("the Elastic IP moves", LIMIT, || {
         let now = elastic.holder(id);
         let elsewhere = now.filter(|now| *now != holder);
-        elsewhere.ok_or_else(|| format!("it is at {now:?}"))
+        elsewhere.ok_or_else(|| format!("the holder is {now:?}"))
     });
     let took = begun.elapsed();
     fleet.rejoin(holder);

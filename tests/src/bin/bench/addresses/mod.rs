@@ -76,10 +76,10 @@ impl Stage {
 
     /// The node that has the first address, alone.
     fn holder(&self) -> usize {
-        wait_for("one node has the address", LIMIT, || {
+        wait_for("exactly one node holds the VIP", LIMIT, || {
             match self.fleet.at(ADDRESS).as_slice() {
                 [holder] => Ok(*holder),
-                other => Err(format!("{other:?} have it")),
+                other => Err(format!("the holders are {other:?}")),
             }
         })
     }
@@ -87,7 +87,7 @@ impl Stage {
     /// Waits until each address is at one node and all agents say so, and nothing moves any more.
     fn settle(&self) {
         let mut last = (Vec::new(), Instant::now());
-        wait_for("the addresses come to rest", LIMIT, || {
+        wait_for("the VIPs settle", LIMIT, || {
             let at = FREE[..2]
                 .iter()
                 .map(|address| self.fleet.at((*address).into()));
@@ -111,15 +111,15 @@ impl Stage {
                 .for_each(|number| self.fleet.kill_agent(number));
         }
         let what = match with_agents {
-            true => "a machine is gone: its address answers elsewhere, slowest",
-            false => "the same with all agents killed before, slowest",
+            true => "machine lost until its VIP responds elsewhere, max",
+            false => "the same without agents, max",
         };
         let mut times = Vec::new();
         for round in 1..=rounds {
             let holder = self.holder();
             self.fleet.unplug(holder);
             let begun = Instant::now();
-            wait_for("the address answers elsewhere", LIMIT, || {
+            wait_for("the VIP responds on another node", LIMIT, || {
                 ask_from(self.fleet.outside(), (ADDRESS, TRAFFIC_PORT).into(), ANSWER)
                     .map_err(|fault| fault.to_string())
             });
@@ -132,7 +132,7 @@ impl Stage {
         let median = percentile_ms(&times, 50) / 1e3;
         vec![
             Figure::under(what, slowest, "s", 1.5)
-                .beside(format!("{rounds} machines, median {median:.2} s")),
+                .beside(format!("{rounds} rounds, median {median:.2} s")),
         ]
     }
 
@@ -149,8 +149,8 @@ impl Stage {
                 .client()
                 .run(&["node", "drain", id])
                 .expect_code(0);
-            wait_for("the address moves", LIMIT, || match self.holder() {
-                same if same == holder => Err("it is where it was"),
+            wait_for("the VIP moves", LIMIT, || match self.holder() {
+                same if same == holder => Err("the holder is unchanged"),
                 _ => Ok(()),
             });
             while_it_lasts(Instant::now(), Duration::from_secs(1), || ());
@@ -167,12 +167,12 @@ impl Stage {
                 .expect_code(0);
             self.settle();
         }
-        let name = "a drain under 1,000 requests a second: lost that began after the new holder announced itself";
+        let name = "drain at 1,000 requests/s: lost requests that started after the new holder's announcement";
         vec![
             Figure::exactly(name, f64::from(late), "requests", 0.0)
                 .beside(format!("{rounds} drains, {sent} requests")),
             Figure::plain(
-                "the same: lost that were under way",
+                "drain at 1,000 requests/s: lost in-flight requests",
                 f64::from(under_way),
                 "requests",
             ),
@@ -196,40 +196,40 @@ impl Stage {
             let holder = self.holder();
             watch.cut(Some(holder));
             self.fleet.unplug(holder);
-            wait_for("another node takes the address", LIMIT, || {
+            wait_for("another node takes over the VIP", LIMIT, || {
                 let others = self
                     .fleet
                     .at(ADDRESS)
                     .into_iter()
                     .filter(|at| *at != holder);
-                (others.count() > 0).then_some(()).ok_or("nobody has")
+                (others.count() > 0).then_some(()).ok_or("no other node holds it")
             });
             self.fleet.plug(holder);
             watch.cut(None);
             self.settle();
             progress(
-                "kills, restarts and cuts",
+                "kills, restarts and partitions",
                 round,
                 rounds,
                 &format!("{:.2?}", watch.longest()),
             );
         }
-        let name = "two nodes that hear each other have one address, longest";
+        let name = "VIP held by two connected nodes, max";
         vec![
             Figure::under(name, watch.end().longest.as_secs_f64(), "s", 1.0)
-                .beside(format!("{rounds} kills, restarts and cuts each")),
+                .beside(format!("{rounds} each of kills, restarts and partitions")),
         ]
     }
 
     /// `hafleet vrrp` of node `number` is stopped in good order and started again.
     fn restart(&self, number: usize) {
-        let mut movers = self.movers.lock().expect("no panic holds it");
+        let mut movers = self.movers.lock().expect("the lock is not poisoned");
         let mover = &mut movers[number - 1];
         let process = hafleet_tests::process::Process::find(mover.id());
         process
-            .expect("it runs")
+            .expect("the VRRP process is running")
             .signal(rustix::process::Signal::TERM);
-        mover.wait().expect("it ends");
+        mover.wait().expect("the VRRP process exits");
         *mover = self.fleet.start_vrrp(number);
     }
 
@@ -241,7 +241,7 @@ impl Stage {
         while_it_lasts(Instant::now(), Duration::from_secs(seconds.into()), || ());
         drop(busy);
         let seen = clients.stop();
-        let name = "addresses that move without a cause under full load";
+        let name = "spurious VIP moves with all cores busy";
         vec![
             Figure::exactly(name, f64::from(watch.end().moves), "moves", 0.0)
                 .beside(format!("{seconds} s, {} requests", seen.sent)),

@@ -39,7 +39,7 @@ impl Watch {
                 let away = away.load(Ordering::Relaxed);
                 let mut holders = stage.fleet.at(ADDRESS);
                 holders.retain(|holder| *holder != away);
-                let mut seen = told.lock().expect("no panic holds it");
+                let mut seen = told.lock().expect("the lock is not poisoned");
                 if holders.len() > 1 {
                     let since = *twice.get_or_insert_with(Instant::now);
                     seen.longest = seen.longest.max(since.elapsed());
@@ -68,13 +68,13 @@ impl Watch {
     }
 
     pub(super) fn longest(&self) -> Duration {
-        self.seen.lock().expect("no panic holds it").longest
+        self.seen.lock().expect("the lock is not poisoned").longest
     }
 
     pub(super) fn end(self) -> Seen {
         self.stop.store(true, Ordering::Relaxed);
-        self.thread.join().expect("nothing in it panics");
-        let seen = self.seen.lock().expect("no panic holds it");
+        self.thread.join().expect("the thread does not panic");
+        let seen = self.seen.lock().expect("the lock is not poisoned");
         *seen
     }
 }

@@ -37,7 +37,7 @@ pub(super) fn measure(rounds: impl Fn(u32) -> u32, part: &str) -> Vec<Figure> {
 fn map(entries: usize) -> String {
     let mut map = String::new();
     for entry in 0..entries {
-        writeln!(map, "/path/number{entry} known").expect("text takes text");
+        writeln!(map, "/path/number{entry} known").expect("writing to a String cannot fail");
     }
     map
 }
@@ -60,7 +60,7 @@ impl Caller {
         };
         let written = self.runtime.block_on(self.admin.apply_spec(request));
         let revision = written
-            .expect("the spec is taken")
+            .expect("the spec is accepted")
             .into_inner()
             .revision
             .unwrap_or_default();
@@ -79,7 +79,7 @@ impl Caller {
             ..Default::default()
         };
         let written = self.runtime.block_on(self.admin.edit_spec(request));
-        written.expect("the map is taken");
+        written.expect("the map is accepted");
     }
 }
 
@@ -98,16 +98,16 @@ fn one_line_more(name: &str, rounds: u32) -> Figure {
     let (before, mut times) = (processes(), Vec::new());
     for round in 1..=rounds {
         let path = format!("/more/{round}");
-        writeln!(map, "{path} known").expect("text takes text");
+        writeln!(map, "{path} known").expect("writing to a String cannot fail");
         let (content, begun) = (map.clone(), Instant::now());
         caller.put(content);
         wait_seen(&fleet, &path, begun);
         times.push(begun.elapsed());
-        progress("a line more", round, rounds, "requests see it");
+        progress("add a line", round, rounds, "served");
     }
     let after = processes();
     let reloads = before.iter().zip(&after).filter(|(a, b)| a != b).count();
-    let what = format!("{name}: one line more, requests to all nodes see it, p50");
+    let what = format!("{name}: add a line, until requests to all nodes use it, p50");
     let figure = Figure::under(&what, percentile_ms(&times, 50), "ms", 100.0);
     let beside = format!(
         "p99 {:.0} ms; {reloads} nodes reloaded",
@@ -127,7 +127,7 @@ fn wait_seen(fleet: &Fleet, path: &str, begun: Instant) {
             (answer.header("x-known")? == "known").then_some(())
         };
         while is_seen().is_none() {
-            assert!(begun.elapsed() < LIMIT, "{path} is never seen");
+            assert!(begun.elapsed() < LIMIT, "timed out waiting for the map entry {path}");
         }
     }
 }
