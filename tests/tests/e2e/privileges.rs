@@ -166,13 +166,13 @@ fn what_comes_through_an_haproxy_of_roots_is_not_taken_for_roots() {
         .arg(fleet.scratch().file("open.cfg", &text));
     let mut open = fleet.node(1).namespace().spawn(&mut open);
     let url = format!("http://{own}:8081/reload");
-    let refused = wait_for("an answer", hafleet_tests::fleet::PATIENCE, || {
+    let refused = wait_for("the agent responds", hafleet_tests::fleet::PATIENCE, || {
         let mut curl = Command::new("curl");
         curl.args(["-s", "--max-time", "5", "-H", "Host: 127.0.0.1"]);
         curl.args(["--data-binary", &text, &url]);
         let answer = fleet.outside().run(|| curl.output()).expect("curl runs");
         let answer = String::from_utf8_lossy(&answer.stdout).into_owned();
-        (!answer.is_empty()).then_some(answer).ok_or("none")
+        (!answer.is_empty()).then_some(answer).ok_or("no response")
     });
     open.kill().expect("it runs");
     open.wait().expect("it ends");

@@ -96,7 +96,7 @@ fn a_node_that_is_gone_leaves_and_one_that_only_lost_its_agent_stays() {
     let check = ", routing: multivalue, health_check: {port: 8443, path: /}";
     let revision = published.publish_with(&spec, check);
     fleet.wait_converged(&revision);
-    wait_for("each node has a set of its own", PATIENCE, || {
+    wait_for("each node has its own record set", PATIENCE, || {
         let sets = published.sets();
         let own = sets.iter().filter(|set| !set.identifier.is_empty());
         (own.count() == 3).then_some(()).ok_or(format!("{sets:?}"))
@@ -119,7 +119,7 @@ fn what_others_made_is_not_touched_until_it_is_adopted() {
     let list = published.wait_held_back(2, "dns adopt");
     assert_eq!(list.names[0].name, NAME);
     assert_eq!(published.addresses(), ["192.0.2.1"]);
-    assert_eq!(published.holder().0, 0, "there is no record of ownership");
+    assert_eq!(published.holder().0, 0, "there is no ownership record");
 
     // Any agent takes it to the leader, and only for administrators.
     fleet.authority().person("eve", "operator");
@@ -148,7 +148,7 @@ fn what_others_made_is_not_touched_until_it_is_adopted() {
     assert_eq!(
         left,
         [format!("{other}.")],
-        "only the others' record is left"
+        "only the unrelated record remains"
     );
 }
 
@@ -222,7 +222,7 @@ fn a_drain_outlasts_what_resolvers_keep_of_a_name_and_of_a_weight() {
     published.publish(", routing: weighted");
     let wait_weight = |is_it: fn(u8) -> bool| {
         let id = fleet.node(follower).id();
-        wait_for("the node weighs what it has to", PATIENCE, || {
+        wait_for("the record has the expected weight", PATIENCE, || {
             let sets = published.sets();
             let set = sets.iter().find(|set| set.identifier.ends_with(id));
             let weight = set.and_then(|set| set.weight);

@@ -66,7 +66,7 @@ fn nodes_are_published_with_what_ec2_says_of_their_addresses() {
 /// Waits until the name has exactly `wanted` in its set of type `kind`.
 #[track_caller]
 fn wait_values(published: &Published, kind: &str, wanted: &[&str]) {
-    wait_for("DNS has what EC2 says", PATIENCE, || {
+    wait_for("DNS has the addresses from instance metadata", PATIENCE, || {
         let sets = published.sets();
         let found = sets.iter().filter(|set| set.kind == kind);
         let mut found: Vec<_> = found.flat_map(|set| set.values.clone()).collect();
@@ -135,7 +135,7 @@ impl Updating {
     fn wait_published(&self, name: &str, numbers: &[usize]) -> Ownership {
         let address = |number: &usize| self.fleet.node(*number).address().to_string();
         let wanted: Vec<_> = numbers.iter().map(address).collect();
-        wait_for("the server has the nodes in service", PATIENCE, || {
+        wait_for("the name server has the nodes in service", PATIENCE, || {
             let records = self.records();
             let of = |name: &str, kind| {
                 let mut records = records.iter();

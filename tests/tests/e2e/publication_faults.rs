@@ -160,7 +160,7 @@ fn of_two_fleets_of_several_nodes_neither_writes_the_others_name_whoever_leads()
         scope.spawn(|| shop.apply(&records));
         scope.spawn(|| mall.apply(&records));
     });
-    let (first, second) = wait_for("one of the fleets has the name", LEASE, || {
+    let (first, second) = wait_for("one of the fleets owns the name", LEASE, || {
         let owner = shop.service.dns.ownership(&shop.service.zone, NAME);
         match owner.get("fleet").map(String::as_str) {
             Some("shop") => Ok((&shop, &mall)),
@@ -200,7 +200,7 @@ fn a_dead_node_leaves_40_names_while_nothing_can_be_added() {
         published.apply(&format!("[{}]", records.join(", ")));
     };
     let wait_sets = |address: &str, expected: usize, limit| {
-        wait_for("so many sets have the node", limit, || {
+        wait_for("the expected number of sets contain the node", limit, || {
             let sets = published.service.dns.sets(&published.service.zone);
             let found = sets.iter().flat_map(|set| &set.values);
             match found.filter(|value| *value == address).count() {
@@ -220,8 +220,8 @@ fn a_dead_node_leaves_40_names_while_nothing_can_be_added() {
     let dead = Instant::now();
     published.lose(follower);
     wait_sets(&address, 0, GONE);
-    println!("gone from 40 names after {:?}", dead.elapsed());
-    wait_for("monitoring hears of it", PATIENCE, || {
+    println!("removed from 40 names after {:?}", dead.elapsed());
+    wait_for("`check dns` warns", PATIENCE, || {
         let checked = fleet.client_of(fleet.leader()).run(&["check", "dns"]);
         match checked.code {
             Some(1) => Ok(()),

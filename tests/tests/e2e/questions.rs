@@ -53,7 +53,7 @@ fn one_at_a_time(fleet: &Fleet, backend: &str, min_up: &str) -> Finished {
 /// Asks until the exit status is `code`.
 #[track_caller]
 fn wait_check(fleet: &Fleet, words: &[&str], code: i32) -> Finished {
-    wait_for("another answer", PATIENCE, || {
+    wait_for("the check exits with the expected status", PATIENCE, || {
         let finished = check(fleet, words);
         if finished.code == Some(code) {
             Ok(finished)
@@ -164,7 +164,7 @@ fn a_fleet_is_asked_and_answers_as_one() {
     // A server that is gone is seen by all, and by the expression.
     drop(servers.remove(1));
     let found = wait_check(&fleet, &["up", "app"], 1);
-    wait_for("all see that it is down", PATIENCE, || {
+    wait_for("all nodes report the server as down", PATIENCE, || {
         let finished = query(
             &fleet,
             "lbs.all(lb, lb.servers.exists(s, s.name == 's8102' && s.status == 'DOWN'))",
@@ -357,7 +357,7 @@ fn what_a_fleet_lacks_of_safety_is_said_with_what_to_do() {
         "(warning)",
     ]);
     fleet.apply(1, spec);
-    wait_for("clients reach an agent", PATIENCE, || {
+    wait_for("the exposed agent port is reported", PATIENCE, || {
         let found = ask();
         let is_told = ids(&found)
             .iter()

@@ -57,7 +57,7 @@ impl Plain {
         };
         let socket = format!("unix:{}", socket.display());
         wait_for(
-            "the checks have found who is up",
+            "the health checks have completed",
             Duration::from_secs(30),
             || {
                 let expression =

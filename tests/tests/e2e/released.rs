@@ -19,7 +19,7 @@ fn every_message_field_and_call_is_what_it_was() {
     for release in Release::all() {
         let released = release.lines("protocol.txt");
         let gone: Vec<_> = released.difference(&today).collect();
-        assert_eq!(gone, Vec::<&String>::new(), "gone since {}", release.name());
+        assert_eq!(gone, Vec::<&String>::new(), "removed since {}", release.name());
     }
 }
 
@@ -52,7 +52,7 @@ fn expect_recorded_answers(fleet: &OldFleet, release: &Release) {
         let mut lack = lacks(&today.answer, &released.answer, likeness);
         if today.exit_status != released.exit_status {
             let (today, released) = (today.exit_status, released.exit_status);
-            lack.push(format!("the exit status is {today}, and was {released}"));
+            lack.push(format!("the exit status is {today}, but was {released}"));
         }
         lack
     };
@@ -78,7 +78,7 @@ fn a_fleet_of_each_release_goes_on_with_all_that_it_had() {
         let fleet = OldFleet::start(&release, release.last_write());
         expect_recorded_answers(&fleet, &release);
         let opened = fleet.directory().join("lb1/data/haproxy/certificates/www");
-        wait_until("its keys are opened", SETTLING, || opened.is_file());
+        wait_until("the certificate is decrypted", SETTLING, || opened.is_file());
         for exchange in release.json::<Vec<Exchange>>("lb-agent.json") {
             let what = format!("{}: {} {}", release.name(), exchange.method, exchange.path);
             wait_for(&what, SETTLING, || {

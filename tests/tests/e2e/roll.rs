@@ -157,7 +157,7 @@ fn ask(stream: &mut TcpStream, server: &str) -> String {
     let (mut answer, mut part) = (String::new(), [0; 4096]);
     loop {
         let length = stream.read(&mut part).expect("the node answers");
-        assert!(length > 0, "it ends early: {answer}");
+        assert!(length > 0, "the connection closed early: {answer}");
         answer += &String::from_utf8_lossy(&part[..length]);
         if let Some((_, body)) = answer.split_once("\r\n\r\n")
             && body.len() == server.len()
@@ -171,7 +171,7 @@ fn ask(stream: &mut TcpStream, server: &str) -> String {
 fn events(finished: &Finished) -> Vec<Value> {
     let lines = finished.stdout.lines();
     let events: Result<Vec<_>, _> = lines.map(serde_json::from_str).collect();
-    assert!(events.is_ok(), "an event a line: {finished}");
+    assert!(events.is_ok(), "expected one JSON event per line: {finished}");
     events.unwrap_or_default()
 }
 
@@ -387,7 +387,7 @@ fn a_server_that_does_not_come_up_stays_out_of_service() {
     let finished = std::thread::scope(|scope| {
         let ended = scope.spawn(|| rolled.run(&words));
         wait_for("the command runs", PATIENCE, || {
-            stop.exists().then_some(()).ok_or("it does not")
+            stop.exists().then_some(()).ok_or("not started yet")
         });
         drop(server);
         fs::remove_file(&stop).expect("the command made it");
@@ -456,7 +456,7 @@ fn nobody_is_sent_to_a_server_while_its_command_runs_not_even_by_a_cookie() {
             let servers = [rolled.sticky("s8102"), ask(&mut kept, "s8102")];
             if was_running && running.exists() {
                 let is_there = servers.iter().any(|server| server == "s8102");
-                assert!(!is_there, "a request while the command runs: {servers:?}");
+                assert!(!is_there, "a request reached the server while its command ran: {servers:?}");
                 elsewhere += 1;
             }
         }
@@ -464,7 +464,7 @@ fn nobody_is_sent_to_a_server_while_its_command_runs_not_even_by_a_cookie() {
         elsewhere
     });
     assert!(elsewhere > 10, "{elsewhere} requests while the command ran");
-    assert_eq!(rolled.sticky("s8102"), "s8102", "and its clients are back");
+    assert_eq!(rolled.sticky("s8102"), "s8102", "sticky sessions return to the server");
 
     // The command failed: nobody knows what the server does, and nobody is sent there.
     let failed = rolled.roll(&["--server", "s8103", "--", "false"]);
@@ -489,7 +489,7 @@ fn a_backend_that_is_down_is_repaired_and_what_is_down_comes_first() {
         let all = format!(
             "size(lbs) == 3 && lbs.all(lb, size(lb.servers.filter(s, s.state == 'down')) == {count})"
         );
-        wait_for("every HAProxy sees it", PATIENCE, || {
+        wait_for("all nodes report the servers as down", PATIENCE, || {
             let found = rolled.fleet.client().run(&["query", "--exit-code", &all]);
             match found.code {
                 Some(0) => Ok(()),
@@ -502,7 +502,7 @@ fn a_backend_that_is_down_is_repaired_and_what_is_down_comes_first() {
         let words = [words, &["--", "sh", "-c", &script]].concat();
         std::thread::scope(|scope| {
             let ended = scope.spawn(|| rolled.roll(&words));
-            wait_until("the command runs, or never will", PATIENCE, || {
+            wait_until("the command starts or the roll exits", PATIENCE, || {
                 stop.exists() || ended.is_finished()
             });
             if !stop.exists() {

@@ -23,7 +23,7 @@ fn load(fleet: &Fleet, numbers: &[usize]) -> Load {
 /// The marker that node `number` answers with.
 fn marker(fleet: &Fleet, number: usize) -> String {
     let answer = fleet.ask(number);
-    let answer = answer.unwrap_or_else(|fault| panic!("node {number} does not answer: {fault:?}"));
+    let answer = answer.unwrap_or_else(|fault| panic!("node {number} does not respond: {fault:?}"));
     answer.header(MARKER).unwrap_or_default().to_owned()
 }
 
@@ -31,7 +31,7 @@ fn marker(fleet: &Fleet, number: usize) -> String {
 fn try_on(fleet: &Fleet, canary: usize, marker: &str, more: &[&str]) {
     let (id, spec) = (fleet.node(canary).id().to_owned(), fleet.spec(marker));
     let words = [&["--nodes", &id], more].concat();
-    wait_for("a trial begins", PATIENCE, || {
+    wait_for("the canary starts", PATIENCE, || {
         let tried = fleet.client().apply(&spec, &words);
         (tried.code == Some(0)).then_some(()).ok_or(tried)
     });
@@ -112,7 +112,7 @@ fn a_trial_costs_nobody_a_request_whatever_dies() {
         );
         fleet.wait_served(&next);
         base = next;
-        eprintln!("round {round} is over");
+        eprintln!("round {round} finished");
     }
     load.stop_whole();
     let history = fleet.client().run(&["spec", "history", "--output", "json"]);

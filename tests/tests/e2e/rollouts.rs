@@ -162,7 +162,7 @@ fn a_canary_goes_back_by_itself_though_it_is_cut_off_and_the_leader_is_gone() {
     fleet.cut(canary);
     let leader = fleet.leader_among(&others);
     fleet.kill_agent(leader);
-    wait_for("the end of the trial", PATIENCE, || {
+    wait_for("the canary expires", PATIENCE, || {
         match fleet.ask(canary) {
             Ok(answer) if answer.header(MARKER) == Some("first") => Ok(()),
             answer => Err(format!("{answer:?}")),
@@ -172,7 +172,7 @@ fn a_canary_goes_back_by_itself_though_it_is_cut_off_and_the_leader_is_gone() {
     fleet.restart(leader);
     fleet.wait_formed();
     // The next leader takes it out of the overrides.
-    wait_for("the reason", PATIENCE, || {
+    wait_for("the expiry is recorded", PATIENCE, || {
         let answer = rollout(&fleet);
         match answer.taken_back {
             Some(last) if last.reason == "its time was over" => Ok(()),
@@ -254,7 +254,7 @@ fn edits_reach_both_specs_and_end_a_trial_that_cannot_have_them() {
     });
     fleet.wait_served_from(&fleet.numbers(), &servers);
     fleet.assert_serves(canary, "second");
-    assert_eq!(fleet.node(canary).haproxy().pid, process, "it was reloaded");
+    assert_eq!(fleet.node(canary).haproxy().pid, process, "the canary was reloaded");
 
     // Only the trial uses the file.
     let map = fleet.scratch().file("marker.map", "site third\n");

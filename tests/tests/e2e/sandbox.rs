@@ -121,7 +121,7 @@ fn what_an_administrator_names_is_read_as_ever() {
         finished.stdout.contains("valid, says HAProxy"),
         "{finished}"
     );
-    assert!(!ring.exists(), "a check makes nothing");
+    assert!(!ring.exists(), "a check creates no files");
 }
 
 #[test]
@@ -341,7 +341,7 @@ fn no_spec_reads_the_agents_own_files_or_ends_it() {
     );
     let refused = fleet.client().apply(&deep, &[]).expect_code(2);
     refused.expect_complaint(&["the limit"]);
-    assert_eq!(fleet.node(1).agent_process(), agent, "it lives on");
+    assert_eq!(fleet.node(1).agent_process(), agent, "the agent is still running");
 }
 
 #[test]

@@ -11,7 +11,7 @@ fn wait_share(fleet: &Fleet, numbers: &[usize], most: u32) {
         numbers.len()
     );
     let client = fleet.client_as("ada", numbers);
-    wait_for("each takes its share", PATIENCE, || {
+    wait_for("each node applies its share of the limit", PATIENCE, || {
         let answer = client.run(&["query", &expression, "--exit-code", "--allow-missing", "1"]);
         let is_so = answer.code == Some(0);
         is_so.then_some(()).ok_or_else(|| answer.to_string())
@@ -47,7 +47,7 @@ fn load_balancers_share_connections_and_count_clients_together() {
     fleet.node(gone).start_agent();
     wait_share(&fleet, &fleet.numbers(), 10);
     let after: Vec<_> = left.iter().map(|one| fleet.node(*one).haproxy()).collect();
-    assert_eq!(before, after, "another share needs no reload");
+    assert_eq!(before, after, "changing the share needs no reload");
 
     let small = fleet.client().apply(&spec(2), &[]).expect_code(0);
     assert!(

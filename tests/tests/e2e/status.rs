@@ -22,7 +22,7 @@ fn status_is_for_people_and_for_programs() {
         }
         assert!(
             !table.stdout.contains('\x1b'),
-            "no colours for a file: {table}"
+            "redirected output must have no colours: {table}"
         );
     }
     let json: serde_json::Value = client
@@ -65,7 +65,7 @@ fn a_watched_status_shows_each_change() {
     let mut watcher = fleet.outside().spawn(&mut command);
 
     let shows = |words: &str| {
-        wait_for("a watcher shows a change", PATIENCE, || {
+        wait_for("`status --watch` prints the change", PATIENCE, || {
             let text = fs::read_to_string(&path).unwrap_or_default();
             if text.contains(words) {
                 Ok::<_, String>(())

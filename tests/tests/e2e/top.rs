@@ -45,7 +45,7 @@ fn a_server_is_drained_and_readied_from_the_screen() {
     screen.press("r");
     screen.wait_shown("ready app/s0 on all nodes? y/n");
     screen.press("y");
-    wait_for("it is back", PATIENCE, || {
+    wait_for("the override is removed", PATIENCE, || {
         let drained = drained(&fleet);
         drained
             .is_empty()
