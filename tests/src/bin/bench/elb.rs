@@ -1,4 +1,4 @@
-//! Many load balancers, managed by a client of AWS's (boto3): what it takes to list them, and to have one instance more.
+//! The ELB-compatible API with 1,000 load balancers: how long boto3 takes to list them and to register an instance.
 
 use std::fmt::Write as _;
 use std::process::Command;
@@ -11,8 +11,8 @@ use crate::figure::Figure;
 
 const BALANCERS: u32 = 1_000;
 
-/// Measures; `rounds` gives how often something is done, by how often it is done in full.
-pub(crate) fn measure(rounds: impl Fn(u32) -> u32) -> Vec<Figure> {
+/// Runs the group. `scale` maps a full round count to the count for this run.
+pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Figure> {
     let Some(python) = python() else {
         eprintln!("skipping the ELB benchmarks; run `make test-tools` to install boto3");
         return Vec::new();
@@ -28,19 +28,19 @@ pub(crate) fn measure(rounds: impl Fn(u32) -> u32) -> Vec<Figure> {
         .arg(repository().join("tests/python/bench_elb.py"))
         .env("INSTANCE", fleet.outside_address().to_string())
         .env("NODE", fleet.node(1).address().to_string())
-        .env("ROUNDS", rounds(50).to_string());
-    let figures: Value = elb::call(&fleet, 1, &key, client).expect_code(0).json();
-    let figure = |name: &str| figures[name].as_f64().unwrap_or(f64::INFINITY);
+        .env("ROUNDS", scale(50).to_string());
+    let metrics: Value = elb::call(&fleet, 1, &key, client).expect_code(0).json();
+    let metric = |name: &str| metrics[name].as_f64().unwrap_or(f64::INFINITY);
     vec![
         Figure::under(
             "list a page of 400 of 1,000 load balancers, p50",
-            figure("page"),
+            metric("page"),
             "ms",
             50.0,
         ),
         Figure::under(
             "register an instance with one of 1,000 load balancers, until its first response, p50",
-            figure("register"),
+            metric("register"),
             "ms",
             100.0,
         ),

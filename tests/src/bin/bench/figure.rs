@@ -1,4 +1,4 @@
-//! One measured figure, and the table of all.
+//! Benchmark results and their presentation.
 
 use std::fmt::Write as _;
 use std::io::IsTerminal as _;
@@ -6,26 +6,23 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-/// What was measured, and what it must reach.
+/// A measured value and its limit: one row of the table and one entry of `bench-results.json`.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Figure {
-    /// What it is.
     pub(crate) name: String,
-    /// The value.
     pub(crate) value: f64,
-    /// Its unit.
     pub(crate) unit: &'static str,
-    /// What it must reach, such as `< 1000`; nothing for a figure that is there to compare with.
+    /// The limit, such as `< 1000`. `None` for a value that is only informational.
     pub(crate) must: Option<String>,
-    /// Whether it does.
+    /// Whether the value meets the limit.
     pub(crate) ok: bool,
-    /// What stands beside it in the table.
+    /// Details for the last column of the table.
     #[serde(skip)]
     pub(crate) beside: String,
 }
 
 impl Figure {
-    /// A figure that must stay under `limit`.
+    /// Creates a measurement that must be less than `limit`.
     pub(crate) fn under(name: &str, value: f64, unit: &'static str, limit: f64) -> Self {
         Self {
             must: Some(format!("< {limit}")),
@@ -34,7 +31,7 @@ impl Figure {
         }
     }
 
-    /// A figure that must be `limit` or more.
+    /// Creates a measurement that must be `limit` or more.
     pub(crate) fn over(name: &str, value: f64, unit: &'static str, limit: f64) -> Self {
         Self {
             must: Some(format!(">= {limit}")),
@@ -43,27 +40,27 @@ impl Figure {
         }
     }
 
-    /// A figure that could not be measured: it has no value, and misses what it must reach.
-    pub(crate) fn missing(name: &str, unit: &'static str, why: &str) -> Self {
+    /// Creates a failed result for a value that could not be measured.
+    pub(crate) fn missing(name: &str, unit: &'static str, reason: &str) -> Self {
         Self {
             must: Some("be measured".to_owned()),
             ok: false,
             ..Self::plain(name, f64::NAN, unit)
         }
-        .beside(why)
+        .beside(reason)
     }
 
-    /// A figure that must be `wanted`.
-    pub(crate) fn exactly(name: &str, value: f64, unit: &'static str, wanted: f64) -> Self {
-        let ok = (value - wanted).abs() < f64::EPSILON;
+    /// Creates a measurement that must equal `expected`.
+    pub(crate) fn exactly(name: &str, value: f64, unit: &'static str, expected: f64) -> Self {
+        let ok = (value - expected).abs() < f64::EPSILON;
         Self {
-            must: Some(format!("= {wanted}")),
+            must: Some(format!("= {expected}")),
             ok,
             ..Self::plain(name, value, unit)
         }
     }
 
-    /// A figure that is there to compare with.
+    /// Creates a measurement that is only informational.
     pub(crate) fn plain(name: &str, value: f64, unit: &'static str) -> Self {
         Self {
             name: name.to_owned(),
@@ -75,32 +72,31 @@ impl Figure {
         }
     }
 
-    /// With words beside it.
-    pub(crate) fn beside(self, words: impl Into<String>) -> Self {
+    pub(crate) fn beside(self, note: impl Into<String>) -> Self {
         Self {
-            beside: words.into(),
+            beside: note.into(),
             ..self
         }
     }
 }
 
-/// The figures as a table for people.
-pub(crate) fn table(figures: &[Figure]) -> String {
+/// Formats `results` as a text table.
+pub(crate) fn table(results: &[Figure]) -> String {
     let mut text = String::new();
-    let width = figures
+    let width = results
         .iter()
-        .map(|figure| figure.name.chars().count())
+        .map(|result| result.name.chars().count())
         .max()
         .unwrap_or(0);
-    for figure in figures {
+    for result in results {
         let Figure {
             name,
             value,
             unit,
             must,
             ok,
-            beside,
-        } = figure;
+            beside: note,
+        } = result;
         let verdict = match (must, ok) {
             (None, _) => String::new(),
             (Some(must), true) => format!("{must} ok"),
@@ -113,24 +109,24 @@ pub(crate) fn table(figures: &[Figure]) -> String {
         };
         writeln!(
             text,
-            "{name:<width$}  {value:>9} {unit:<10} {verdict:<16} {beside}"
+            "{name:<width$}  {value:>9} {unit:<10} {verdict:<16} {note}"
         )
         .expect("writing to a String cannot fail");
     }
     text
 }
 
-/// Says what was measured before all else is, and gives it back.
-pub(crate) fn told(figures: Vec<Figure>) -> Vec<Figure> {
-    eprint!("{}", table(&figures));
-    figures
+/// Prints `results` to standard error as an interim report, and returns them.
+pub(crate) fn told(results: Vec<Figure>) -> Vec<Figure> {
+    eprint!("{}", table(&results));
+    results
 }
 
-/// The time in milliseconds that `percent` of `times` do not exceed: the nearest rank, so that of few times the
-/// 99th percentile is the longest.
+/// Returns a percentile of `times` in milliseconds. The nearest-rank method makes the 99th percentile of a small sample
+/// its maximum.
 ///
 /// # Panics
-/// When there are no times.
+/// If `times` is empty.
 pub(crate) fn percentile_ms(times: &[Duration], percent: u32) -> f64 {
     let mut sorted = times.to_vec();
     sorted.sort_unstable();
@@ -141,15 +137,15 @@ pub(crate) fn percentile_ms(times: &[Duration], percent: u32) -> f64 {
     time.as_secs_f64() * 1e3
 }
 
-/// Says how far a measurement is, on one line that is written over on a terminal.
-pub(crate) fn progress(what: &str, done: u32, of: u32, last: &str) {
+/// Reports progress on standard error. On a terminal, each report overwrites the previous one.
+pub(crate) fn progress(label: &str, done: u32, total: u32, detail: &str) {
     if std::io::stderr().is_terminal() {
-        eprint!("\r\x1b[K{what}: {done} of {of}, {last}");
-        if done == of {
+        eprint!("\r\x1b[K{label}: {done} of {total}, {detail}");
+        if done == total {
             eprintln!();
         }
-    } else if done == of || done.is_multiple_of((of / 10).max(1)) {
-        eprintln!("{what}: {done} of {of}, {last}");
+    } else if done == total || done.is_multiple_of((total / 10).max(1)) {
+        eprintln!("{label}: {done} of {total}, {detail}");
     }
 }
 
@@ -158,21 +154,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percentiles_are_the_nearest_rank() {
+    fn percentiles_use_nearest_rank() {
         let times: Vec<_> = (1..=200).rev().map(Duration::from_millis).collect();
-        let of = |percent| percentile_ms(&times, percent).round();
-        assert_eq!([of(0), of(50), of(99), of(100)], [1.0, 100.0, 198.0, 200.0]);
+        let percentile = |percent| percentile_ms(&times, percent).round();
+        assert_eq!([percentile(0), percentile(50), percentile(99), percentile(100)], [1.0, 100.0, 198.0, 200.0]);
         assert_eq!(percentile_ms(&times[..20], 99).round(), 200.0);
     }
 
     #[test]
-    fn a_figure_that_misses_says_so() {
-        let figures = [
+    fn table_marks_missed_limits() {
+        let results = [
             Figure::under("a", 2.0, "s", 1.0),
             Figure::exactly("b", 0.0, "of all", 0.0),
         ];
-        assert!(!figures[0].ok && figures[1].ok);
-        let text = table(&figures);
+        assert!(!results[0].ok && results[1].ok);
+        let text = table(&results);
         assert!(
             text.contains("< 1 MISSED") && text.contains("= 0 ok"),
             "{text}"

@@ -23,7 +23,7 @@ pub(crate) fn measure(part: &str) -> Vec<Figure> {
     let mut lists = schema.lists();
     lists.retain(|path| path.contains(part));
     let total = u32::try_from(lists.len()).expect("the spec has few lists");
-    let figures = lists.iter().zip(1..).map(|(path, done)| {
+    let results = lists.iter().zip(1..).map(|(path, done)| {
         let [short, long] = [ITEMS, 10 * ITEMS].map(|items| {
             let time = time_to_reject(&scratch, schema.spec_with(path, items));
             time.saturating_sub(startup).as_secs_f64() * 1e3
@@ -33,7 +33,7 @@ pub(crate) fn measure(part: &str) -> Vec<Figure> {
         Figure::under(&name, long / short, "times", 15.0)
             .beside(format!("{short:.1} ms, {long:.1} ms"))
     });
-    figures.collect()
+    results.collect()
 }
 
 /// Returns the fastest of several runs of `hafleet spec check`.

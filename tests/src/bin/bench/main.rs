@@ -1,7 +1,8 @@
-//! Measures what hafleet promises, prints a table, and writes `bench-results.json`.
+//! Runs hafleet's benchmarks, prints a table, and writes `bench-results.json`.
 //!
-//! Each group is a module with one function that returns its [`figure::Figure`]s. Nothing here is a test: a figure
-//! that misses what it must reach makes the exit status 1, after all others have been measured and written.
+//! Each group is a module whose `measure` function returns [`Measurement`]s. A result that misses its limit does not
+//! stop the run: the exit status is 1 after all results have been written. `docs/contributing/benchmarks.md` describes
+//! the groups and lists current results.
 
 #![allow(
     clippy::expect_used,
@@ -40,61 +41,61 @@ use clap::{Parser, ValueEnum};
 
 use figure::Figure;
 
-/// Measures hafleet on this machine.
+/// Runs hafleet's benchmarks on this machine.
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// Only this group; all of them if absent
+    /// Run only this group (default: all groups)
     #[arg(long)]
     only: Option<Group>,
-    /// Where the figures are written
+    /// File to write the results to
     #[arg(long, default_value = "bench-results.json")]
     out: PathBuf,
-    /// Divide the number of rounds by this, for a quick look; the figures then prove nothing
+    /// Divide the number of rounds by this for a quick run, whose results are only indicative
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     divide: u32,
-    /// Rounds of the group `node`; some parts have a share of them
+    /// Rounds for the `node` group; some parts run a fraction of them
     #[arg(long, env = "RELOADS", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
     reloads: u32,
-    /// For how many seconds the group `addresses` watches fleets under hardship for false alarms
+    /// Duration in seconds of the false-alarm stress test in the `addresses` group
     #[arg(long, env = "ALARMS", default_value_t = 600, value_parser = clap::value_parser!(u32).range(1..))]
     alarms: u32,
-    /// Of groups with several parts only those whose names contain this, such as `50 nodes` or `certificates`
+    /// In groups with several parts, run only those whose names contain this text, such as `50 nodes` or `certificates`
     #[arg(long, env = "PART", default_value = "")]
     part: String,
 }
 
-/// What can be measured on its own.
+/// A group of benchmarks that `--only` can select.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Group {
-    /// Three nodes on this machine: writes, reloads, rest
+    /// Three nodes: apply latency, reloads under load, idle cost
     Fleet,
-    /// One node: runtime changes, certificates, many servers
+    /// One node: runtime changes, certificates, large backends
     Node,
-    /// Sources: how soon what they have is served, 5,000 instances, calls to EC2
+    /// Service discovery: latency, the cost of 5,000 instances, EC2 API calls
     Discovery,
-    /// Names in DNS: how soon who is gone leaves them, stale leaders, calls at rest
+    /// DNS failover: latency, planning time, Route 53 calls when idle
     Dns,
-    /// The cluster: fleets of 3 to 500 nodes, who is gone, floods
+    /// Fleets of 3 to 500 nodes: replication, failure detection, connection floods
     Cluster,
-    /// Small changes to large specs: how soon HAProxy has them, how many a second, what others notice
+    /// Small changes to large specs: latency, throughput, effect on client latency
     Change,
-    /// What it costs to be watched: scrapes, memory, figures pushed over reloads
+    /// Metrics export: scrape time, memory, StatsD accuracy across reloads
     Metrics,
-    /// 1,000 load balancers, managed as those of AWS: a page of them, and how soon an instance is served
+    /// ELB-compatible API with 1,000 load balancers: listing them, registering an instance
     Elb,
-    /// Questions over all load balancers: how long an answer takes, how large it is
+    /// Checks and queries: latency and response size
     Questions,
-    /// The dashboard over 50 nodes: how soon its largest page is there, and what open pages cost an agent
+    /// The dashboard with 50 nodes: page load time, the agent's cost of open pages
     Dashboard,
-    /// Changes that go out in waves: whether bad ones are found, how soon, and whether good ones pass
+    /// Canary rollouts: detection rate, time to rollback, false alarms
     Rollout,
-    /// Certificates from issuers: how soon a new name has one, and what clients notice of renewals
+    /// ACME certificates: issuance time, failed handshakes during replacement
     Acme,
-    /// What reaches all load balancers at once: limits that count over the fleet, and blocked clients
+    /// Client blocking, fleet-wide rate limits and routing tests
     Reach,
-    /// Addresses that move, and the leader's end: how soon another is there, what clients lose, and false alarms
+    /// VIP, Elastic IP and leader failover: latency, lost requests, false alarms
     Addresses,
-    /// HAProxy 3.4: services that come and go without a reload, and the reloads of a day
+    /// HAProxy 3.4: adding and removing services without a reload, reloads per day
     Versions,
     /// Oversized specs: how the time to reject one grows with each of its lists
     Limits,
@@ -142,11 +143,11 @@ impl Group {
             Self::Acme => acme::measure(rounds),
             Self::Reach => reach::measure(rounds),
             Self::Addresses => {
-                let mut figures = addresses::measure(rounds, &arguments.part);
+                let mut results = addresses::measure(rounds, &arguments.part);
                 if "leader".contains(&*arguments.part) {
-                    figures.extend(leader::measure(rounds, arguments.alarms));
+                    results.extend(leader::measure(rounds, arguments.alarms));
                 }
-                figures
+                results
             }
             Self::Limits => limits::measure(&arguments.part),
             Self::Versions => versions::measure(rounds, &arguments.part),
@@ -162,16 +163,16 @@ fn main() -> ExitCode {
     if !hafleet_tests::can_make_namespaces() {
         return ExitCode::from(2);
     }
-    let begun = Instant::now();
+    let started = Instant::now();
     let groups = arguments
         .only
         .map_or_else(|| Group::ALL.to_vec(), |group| vec![group]);
-    let figures: Vec<_> = groups
+    let results: Vec<_> = groups
         .into_iter()
         .flat_map(|group| group.measure(&arguments))
         .collect();
-    print!("\n{}", figure::table(&figures));
-    let text = serde_json::to_string_pretty(&figures).expect("the results are serializable");
+    print!("\n{}", figure::table(&results));
+    let text = serde_json::to_string_pretty(&results).expect("the results are serializable");
     if let Err(error) = std::fs::write(&arguments.out, text + "\n") {
         eprintln!("{}: {error}", arguments.out.display());
         return ExitCode::FAILURE;
@@ -179,9 +180,9 @@ fn main() -> ExitCode {
     println!(
         "\nwritten to {} after {:.0?}",
         arguments.out.display(),
-        begun.elapsed()
+        started.elapsed()
     );
-    if figures.iter().all(|figure| figure.ok) {
+    if results.iter().all(|result| result.ok) {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE

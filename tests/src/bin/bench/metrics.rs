@@ -1,4 +1,5 @@
-//! What it costs to be watched: a scrape beside HAProxy's own exporter, memory, and figures that are pushed over reloads.
+//! The cost of metrics export: scrape time relative to HAProxy's exporter, memory, and the accuracy of StatsD counters
+//! across reloads.
 
 use std::env;
 use std::fmt::Write as _;
@@ -12,24 +13,22 @@ use hafleet_tests::{Fleet, statsd};
 use crate::figure::{Figure, percentile_ms};
 use crate::reloads::{count, pass};
 
-/// Servers in the spec.
 const SERVERS: u16 = 1_000;
-/// Where HAProxy's own exporter is.
+/// The port of HAProxy's built-in Prometheus exporter.
 const EXPORTER: u16 = 8404;
-/// Between two scrapes while memory is watched.
 const SCRAPED: Duration = Duration::from_secs(15);
-/// Reloads while figures are pushed.
+/// The number of reloads in the StatsD benchmark.
 const RELOADS: u32 = 50;
 
-/// Measures; `rounds` gives how often something is done, by how often it is done in full.
-pub(crate) fn measure(rounds: impl Fn(u32) -> u32) -> Vec<Figure> {
-    let mut figures = scrapes(rounds(100));
-    figures.push(memory(rounds(8)));
-    figures.push(pushed(rounds(RELOADS)));
-    figures
+/// Runs the group. `scale` maps a full round count to the count for this run.
+pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Figure> {
+    let mut results = scrapes(scale(100));
+    results.push(memory(scale(8)));
+    results.push(pushed(scale(RELOADS)));
+    results
 }
 
-/// A fleet of one whose agent is watched in all ways.
+/// Starts a single-node fleet with Prometheus and StatsD export enabled.
 fn watched() -> Fleet {
     let builder = Fleet::builder().nodes(1).settings(|settings| {
         settings.parts =
@@ -38,7 +37,7 @@ fn watched() -> Fleet {
     builder.start()
 }
 
-/// Many servers, and HAProxy's exporter.
+/// Returns a spec with [`SERVERS`] servers and HAProxy's built-in exporter.
 fn spec() -> String {
     let mut text = format!(
         "version: 1\nfrontends:\n  - {{ name: web, binds: [{{ address: node, port: 8080 }}], default_backend: app }}\n\
@@ -54,20 +53,20 @@ fn spec() -> String {
     text
 }
 
-/// Asks for the page of figures at `port` of node 1, on the node itself; how long it took, and how long the page is.
+/// Scrapes `/metrics` at `port` on node 1's loopback interface, and returns the duration and the response size.
 fn scrape(fleet: &Fleet, port: u16) -> (Duration, usize) {
     let address = SocketAddr::from(([127, 0, 0, 1], port));
     fleet.node(1).namespace().run(|| {
-        let begun = Instant::now();
+        let started = Instant::now();
         let mut connection = TcpStream::connect(address).expect("the metrics port accepts connections");
-        let question = "GET /metrics HTTP/1.0\r\nHost: 127.0.0.1\r\nConnection: close\r\n\r\n";
+        let request = "GET /metrics HTTP/1.0\r\nHost: 127.0.0.1\r\nConnection: close\r\n\r\n";
         connection
-            .write_all(question.as_bytes())
+            .write_all(request.as_bytes())
             .expect("the request is sent");
-        let mut answer = Vec::new();
-        connection.read_to_end(&mut answer).expect("the response is complete");
-        assert!(answer.starts_with(b"HTTP/1.0 200") || answer.starts_with(b"HTTP/1.1 200"));
-        (begun.elapsed(), answer.len())
+        let mut response = Vec::new();
+        connection.read_to_end(&mut response).expect("the response is complete");
+        assert!(response.starts_with(b"HTTP/1.0 200") || response.starts_with(b"HTTP/1.1 200"));
+        (started.elapsed(), response.len())
     })
 }
 
@@ -76,84 +75,84 @@ fn scrapes(rounds: u32) -> Vec<Figure> {
     fleet.apply_everywhere(1, &spec());
     eprintln!("{rounds} scrapes of {SERVERS} servers, alternating with HAProxy's exporter");
     let agent = fleet.node(1).agent_process();
-    let (mut ours, mut theirs, mut used) = (Vec::new(), Vec::new(), Duration::ZERO);
+    let (mut agent_times, mut exporter_times, mut cpu_time) = (Vec::new(), Vec::new(), Duration::ZERO);
     let mut sizes = (0, 0);
     for _ in 0..rounds {
-        let (took, size) = scrape(&fleet, EXPORTER);
-        theirs.push(took);
+        let (elapsed, size) = scrape(&fleet, EXPORTER);
+        exporter_times.push(elapsed);
         sizes.1 = size;
         let before = agent.processor_time();
-        let (took, size) = scrape(&fleet, 7443);
-        ours.push(took);
+        let (elapsed, size) = scrape(&fleet, 7443);
+        agent_times.push(elapsed);
         sizes.0 = size;
-        used += agent.processor_time().saturating_sub(before);
+        cpu_time += agent.processor_time().saturating_sub(before);
     }
     let mean =
         |times: &[Duration]| times.iter().sum::<Duration>().as_secs_f64() / f64::from(rounds) * 1e3;
-    let (own, exporter) = (mean(&ours), mean(&theirs));
+    let (agent_ms, exporter_ms) = (mean(&agent_times), mean(&exporter_times));
     vec![
         Figure::under(
             "scrape time relative to HAProxy's exporter",
-            own / exporter,
+            agent_ms / exporter_ms,
             "x",
             1.3,
         )
         .beside(format!(
-            "{own:.1} ms for {} KB, {exporter:.1} ms for {} KB; p99 {:.1} and {:.1} ms",
+            "{agent_ms:.1} ms for {} KB, {exporter_ms:.1} ms for {} KB; p99 {:.1} and {:.1} ms",
             sizes.0 / 1_000,
             sizes.1 / 1_000,
-            percentile_ms(&ours, 99),
-            percentile_ms(&theirs, 99)
+            percentile_ms(&agent_times, 99),
+            percentile_ms(&exporter_times, 99)
         )),
         Figure::under(
             "agent CPU time per scrape",
-            used.as_secs_f64() / f64::from(rounds) * 1e3,
+            cpu_time.as_secs_f64() / f64::from(rounds) * 1e3,
             "ms",
             15.0,
         ),
     ]
 }
 
-/// An agent that is watched, beside one that is not: `BASELINE`, or this one without listeners and receivers.
+/// Measures the memory overhead of metrics export against `BASELINE`, or against this version with export disabled.
 fn memory(scrapes: u32) -> Figure {
-    let settled = |fleet: &Fleet, is_watched: bool| {
+    let resident_mb = |fleet: &Fleet, is_monitored: bool| {
         fleet.apply_everywhere(1, &spec());
         for _ in 0..scrapes {
             pass(SCRAPED);
-            if is_watched {
+            if is_monitored {
                 scrape(fleet, 7443);
             }
         }
         count(fleet.node(1).agent_process().resident_bytes()) / 1e6
     };
     eprintln!("agent memory over {scrapes} scrapes, and without metrics export");
-    let with = settled(&watched(), true);
+    let with_export = resident_mb(&watched(), true);
     let baseline = env::var_os("BASELINE").map(PathBuf::from);
-    let whose = if baseline.is_some() {
+    let baseline_name = if baseline.is_some() {
         "BASELINE"
     } else {
         "this version without export"
     };
-    let plain = Fleet::builder().nodes(1).settings(move |settings| {
+    let unmonitored = Fleet::builder().nodes(1).settings(move |settings| {
         if let Some(program) = &baseline {
             settings.program.clone_from(program);
         }
     });
-    let without = settled(&plain.start(), false);
+    let without_export = resident_mb(&unmonitored.start(), false);
     Figure::under(
         "memory overhead of metrics export",
-        with - without,
+        with_export - without_export,
         "MB",
         10.0,
     )
-    .beside(format!("{with:.1} MB, against {without:.1} MB for {whose}"))
+    .beside(format!("{with_export:.1} MB, against {without_export:.1} MB for {baseline_name}"))
 }
 
 fn pushed(reloads: u32) -> Figure {
     eprintln!("StatsD counters during {reloads} reloads under load");
-    let compared = statsd::over_reloads(&watched(), reloads, 500);
-    let wrong = compared.told.abs_diff(compared.answered);
+    let counts = statsd::over_reloads(&watched(), reloads, 500);
+    let miscounted = counts.told.abs_diff(counts.answered);
     let name = format!("responses miscounted by StatsD during {reloads} reloads");
-    let beside = format!("{} reported by StatsD, {} received by clients", compared.told, compared.answered);
-    Figure::exactly(&name, count(wrong), "", 0.0).beside(beside)
+    let note = format!("{} reported by StatsD, {} received by clients", counts.told, counts.answered);
+    Figure::exactly(&name, count(miscounted), "", 0.0).beside(note)
 }

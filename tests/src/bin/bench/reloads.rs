@@ -1,4 +1,4 @@
-//! Connections lost in reloads that pass the listening sockets, under a steady load.
+//! Connections lost during reloads with socket handover, under constant load.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -10,14 +10,14 @@ use hafleet_tests::{Fleet, wait_until};
 use crate::figure::{Figure, percentile_ms, progress};
 use crate::served::{targets, watch};
 
-/// New connections a second over all nodes, one request each.
+/// New connections per second across all nodes, with one request each.
 const RATE: u32 = 1000;
-/// How long the load runs without reloads, to compare with.
+/// The duration of the control run, which has no reloads.
 const CONTROL: Duration = Duration::from_secs(10);
-/// A reload every so often, as often as agents of tests may reload: the load is there for the reloads.
+/// The minimum reload interval of test agents. The benchmark reloads about as often as they allow.
 const APART: Duration = Duration::from_millis(500);
 
-/// Reloads so many times on every node.
+/// Reloads every node `rounds` times under load.
 pub(crate) fn measure(rounds: u32) -> Vec<Figure> {
     let (fleet, _) = Fleet::serving();
     eprintln!("load without reloads, for {CONTROL:?}");
@@ -27,25 +27,25 @@ pub(crate) fn measure(rounds: u32) -> Vec<Figure> {
     eprintln!("  {control}");
 
     let mut reloads = Reloads::count(&fleet);
-    let (load, mut served) = (start(&fleet), Vec::new());
+    let (load, mut latencies) = (start(&fleet), Vec::new());
     for round in 1..=rounds {
         let marker = format!("reload-{round}");
-        let begun = Instant::now();
-        let last = watch(fleet.outside(), targets(&fleet), marker.clone(), begun);
+        let started = Instant::now();
+        let poller = watch(fleet.outside(), targets(&fleet), marker.clone(), started);
         fleet.apply(1, &fleet.spec(&marker));
-        let last = last
+        let latency_to_serve = poller
             .join()
             .expect("the polling thread does not panic")
             .expect("the spec is served before the timeout");
-        served.push(last);
+        latencies.push(latency_to_serve);
         reloads.look(&fleet);
         progress(
             "reloads under load",
             round,
             rounds,
-            &format!("served after {:.0} ms", last.as_secs_f64() * 1e3),
+            &format!("served after {:.0} ms", latency_to_serve.as_secs_f64() * 1e3),
         );
-        pass((APART + APART / 4).saturating_sub(begun.elapsed()));
+        pass((APART + APART / 4).saturating_sub(started.elapsed()));
     }
     let outcome = load.stop();
     eprintln!("  {outcome}");
@@ -65,16 +65,15 @@ pub(crate) fn measure(rounds: u32) -> Vec<Figure> {
         .beside(format!("of {}: {}", control.sent, kinds(&control))),
         Figure::plain(
             "apply until served by all nodes under load, p99",
-            percentile_ms(&served, 99),
+            percentile_ms(&latencies, 99),
             "ms",
         )
-        .beside(format!("p50 {:.0} ms", percentile_ms(&served, 50))),
+        .beside(format!("p50 {:.0} ms", percentile_ms(&latencies, 50))),
         latency("request latency during reloads, p99", &outcome),
         latency("request latency without reloads, p99", &control),
     ]
 }
 
-/// The load of all measurements here.
 fn start(fleet: &Fleet) -> Load {
     Load::start(
         fleet.outside(),
@@ -85,11 +84,11 @@ fn start(fleet: &Fleet) -> Load {
     )
 }
 
-/// Lets `time` go by.
-pub(crate) fn pass(time: Duration) {
-    let begun = Instant::now();
-    wait_until("the delay elapses", time + Duration::from_secs(1), || {
-        begun.elapsed() >= time
+/// Blocks the thread for `duration`.
+pub(crate) fn pass(duration: Duration) {
+    let started = Instant::now();
+    wait_until("the delay elapses", duration + Duration::from_secs(1), || {
+        started.elapsed() >= duration
     });
 }
 
@@ -127,40 +126,39 @@ fn handover(fleet: &Fleet) -> String {
     clippy::cast_precision_loss,
     reason = "counts are far below 2^52"
 )]
-pub(crate) fn count(requests: u64) -> f64 {
-    requests as f64
+pub(crate) fn count(value: u64) -> f64 {
+    value as f64
 }
 
-/// New HAProxy processes, seen in the process table and not taken from what agents say.
+/// A counter of new HAProxy processes. It reads the process table, so it does not rely on the agents' reports.
 pub(crate) struct Reloads {
     seen: BTreeSet<u32>,
     new: usize,
 }
 
 impl Reloads {
-    /// Counts from now on.
+    /// Starts counting. Processes that are already running are excluded.
     pub(crate) fn count(fleet: &Fleet) -> Self {
-        let mut reloads = Self {
+        let mut counter = Self {
             seen: BTreeSet::new(),
             new: 0,
         };
-        reloads.look(fleet);
-        reloads.new = 0;
-        reloads
+        counter.look(fleet);
+        counter.new = 0;
+        counter
     }
 
-    /// Counts the processes that were not there at the last look.
+    /// Counts the processes that have started since the last poll.
     pub(crate) fn look(&mut self, fleet: &Fleet) {
-        let all = fleet
+        let processes = fleet
             .numbers()
             .into_iter()
             .flat_map(|number| fleet.node(number).haproxies());
-        let now: BTreeSet<_> = all.map(|process| process.pid).collect();
-        self.new += now.difference(&self.seen).count();
-        self.seen = now;
+        let pids: BTreeSet<_> = processes.map(|process| process.pid).collect();
+        self.new += pids.difference(&self.seen).count();
+        self.seen = pids;
     }
 
-    /// How many there were.
     pub(crate) fn number(&self) -> usize {
         self.new
     }

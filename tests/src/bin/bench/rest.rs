@@ -1,4 +1,4 @@
-//! What an agent costs while nothing happens.
+//! The memory and CPU usage of idle agents.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -8,14 +8,12 @@ use hafleet_tests::{Fleet, spec};
 use crate::figure::Figure;
 use crate::reloads::pass;
 
-/// Servers in the spec.
 const SERVERS: u16 = 1000;
-/// How long a fleet settles after the spec has been applied.
+/// The delay between applying the spec and measuring.
 const SETTLE: Duration = Duration::from_secs(6);
-/// How long it is watched.
 const WATCH: Duration = Duration::from_secs(30);
 
-/// The largest memory and processor time of three agents; the busiest node is the one that counts.
+/// Measures three idle agents and reports the highest memory and CPU usage.
 pub(crate) fn measure() -> Vec<Figure> {
     let fleet = Fleet::builder().start();
     let servers: Vec<SocketAddr> = (0..SERVERS)
@@ -33,40 +31,40 @@ pub(crate) fn measure() -> Vec<Figure> {
         .iter()
         .map(hafleet_tests::process::Process::processor_time)
         .collect();
-    let begun = Instant::now();
+    let started = Instant::now();
     pass(WATCH);
-    let watched = begun.elapsed().as_secs_f64();
-    let used = agents
+    let window_secs = started.elapsed().as_secs_f64();
+    let cpu_time = agents
         .iter()
         .zip(before)
         .map(|(agent, before)| agent.processor_time().saturating_sub(before));
-    let cpu: Vec<_> = used
-        .map(|used| used.as_secs_f64() / watched * 100.0)
+    let cpu: Vec<_> = cpu_time
+        .map(|cpu_time| cpu_time.as_secs_f64() / window_secs * 100.0)
         .collect();
     let memory: Vec<_> = agents
         .iter()
         .map(|agent| megabytes(agent.resident_bytes()))
         .collect();
-    let words = |values: &[f64]| {
+    let per_node = |values: &[f64]| {
         let values: Vec<_> = values.iter().map(|value| format!("{value:.2}")).collect();
         format!("per node: {}", values.join(", "))
     };
-    let most = |values: &[f64]| values.iter().copied().fold(0.0, f64::max);
+    let max = |values: &[f64]| values.iter().copied().fold(0.0, f64::max);
     vec![
         Figure::under(
             "idle agent: resident memory",
-            most(&memory),
+            max(&memory),
             "MiB",
             40.0,
         )
-        .beside(words(&memory)),
+        .beside(per_node(&memory)),
         Figure::under(
             "idle agent: CPU",
-            most(&cpu),
+            max(&cpu),
             "% of a core",
             1.0,
         )
-        .beside(words(&cpu)),
+        .beside(per_node(&cpu)),
     ]
 }
 

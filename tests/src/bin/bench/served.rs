@@ -1,10 +1,10 @@
-//! From `hafleet apply` to served by all three nodes.
+//! The time from `hafleet apply` until all three nodes serve the new spec.
 //!
-//! The clock starts before the command does and stops when the last node's HAProxy answers a new connection with the
-//! header that the new spec sets: what a person sees, start of the command and its connection included.
+//! The clock starts before the command and stops when the last node's HAProxy returns the new spec's header on a new
+//! connection. It therefore includes the command's startup and connection, as a user experiences them.
 //!
-//! Agents leave some time between two reloads (`haproxy.reload_min_interval`), so applies are that far apart here: each
-//! meets nodes that may reload. How long one waits that comes right behind another is shown beside it.
+//! Applies are spaced further apart than `haproxy.reload_min_interval`, so every node can reload immediately. A
+//! separate row shows the latency of back-to-back applies.
 
 use std::net::SocketAddr;
 use std::thread::JoinHandle;
@@ -20,85 +20,82 @@ use tokio::time::sleep;
 use crate::figure::{Figure, percentile_ms, progress};
 use crate::reloads::{Reloads, pass};
 
-/// Time between two requests to one node while its answer is awaited.
 const LOOK_AGAIN: Duration = Duration::from_millis(3);
-/// When a spec counts as never served.
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// More than the agents' least time between two reloads, 2 s, and its jitter of a fifth.
+/// Exceeds the agents' minimum reload interval of 2 s plus 20% jitter.
 const APART: Duration = Duration::from_millis(2450);
-/// Applies that come right behind another.
 const HURRIED: u32 = 4;
 
-/// Applies so many specs, each of which needs a reload.
+/// Applies `rounds` specs, each of which needs a reload.
 pub(crate) fn measure(rounds: u32) -> Vec<Figure> {
-    let as_delivered = Fleet::builder().settings(|settings| settings.haproxy.clear());
-    let fleet = as_delivered.start();
+    let with_defaults = Fleet::builder().settings(|settings| settings.haproxy.clear());
+    let fleet = with_defaults.start();
     fleet.apply(1, &fleet.spec("first"));
     fleet.wait_served("first");
     let mut reloads = Reloads::count(&fleet);
-    let (mut served, mut acknowledged, mut hurried) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut latencies, mut command_times, mut back_to_back) = (Vec::new(), Vec::new(), Vec::new());
     pass(APART);
     for round in 1..=rounds {
-        let begun = Instant::now();
-        let (last, acknowledgement) = apply(&fleet, round);
-        served.push(last);
-        acknowledged.push(acknowledgement);
+        let started = Instant::now();
+        let (latency, command_time) = apply(&fleet, round);
+        latencies.push(latency);
+        command_times.push(command_time);
         reloads.look(&fleet);
-        let ms = last.as_secs_f64() * 1e3;
+        let ms = latency.as_secs_f64() * 1e3;
         progress(
             "apply until served by all nodes",
             round,
             rounds,
             &format!("{ms:.0} ms"),
         );
-        pass(APART.saturating_sub(begun.elapsed()));
+        pass(APART.saturating_sub(started.elapsed()));
     }
-    // The first of these only makes the others hurried.
+    // This apply is not measured. It only starts the reload interval that delays the next one.
     apply(&fleet, rounds + 1);
     for round in rounds + 2..=rounds + 1 + HURRIED {
-        hurried.push(apply(&fleet, round).0);
+        back_to_back.push(apply(&fleet, round).0);
     }
-    let p50 = percentile_ms(&served, 50);
-    let most = percentile_ms(&served, 100);
-    let ack = percentile_ms(&acknowledged, 50);
+    let p50 = percentile_ms(&latencies, 50);
+    let max = percentile_ms(&latencies, 100);
+    let command_ms = percentile_ms(&command_times, 50);
     vec![
         Figure::plain("apply until served by all nodes, p50", p50, "ms")
             .beside(format!("{rounds} applies, {reloads}")),
         Figure::under(
             "apply until served by all nodes, p99",
-            percentile_ms(&served, 99),
+            percentile_ms(&latencies, 99),
             "ms",
             1000.0,
         )
         .beside(format!(
-            "max {most:.0} ms; the command exited after {ack:.0} ms at p50"
+            "max {max:.0} ms; the command exited after {command_ms:.0} ms at p50"
         )),
         Figure::plain(
             "the same directly after another apply, p50",
-            percentile_ms(&hurried, 50),
+            percentile_ms(&back_to_back, 50),
             "ms",
         )
         .beside("reloads are at least 2 s apart"),
     ]
 }
 
-/// Applies the spec of `round` and returns when all nodes served it, and when the command ended.
+/// Applies the spec for `round`. Returns the time until all nodes serve it, and the duration of the command.
 fn apply(fleet: &Fleet, round: u32) -> (Duration, Duration) {
     let marker = format!("served-{round}");
     let via = fleet.numbers()[round as usize % fleet.numbers().len()];
-    let begun = Instant::now();
-    let last = watch(fleet.outside(), targets(fleet), marker.clone(), begun);
+    let started = Instant::now();
+    let poller = watch(fleet.outside(), targets(fleet), marker.clone(), started);
     let applied = fleet.client_of(via).apply(&fleet.spec(&marker), &[]);
     written(&applied);
-    let last = last.join().expect("the polling thread does not panic");
+    let latency = poller.join().expect("the polling thread does not panic");
     (
-        last.expect("the spec is served before the timeout"),
+        latency.expect("the spec is served before the timeout"),
         applied.took,
     )
 }
 
-/// Where each node's HAProxy listens.
+/// Returns the traffic address of each node's HAProxy.
 pub(crate) fn targets(fleet: &Fleet) -> Vec<SocketAddr> {
     fleet
         .numbers()
@@ -107,12 +104,13 @@ pub(crate) fn targets(fleet: &Fleet) -> Vec<SocketAddr> {
         .collect()
 }
 
-/// Waits on a thread of its own until all `targets` serve `marker`, and returns the time since `begun`.
+/// Spawns a thread that polls until all `targets` serve `marker`. The thread returns the time since `started`, or
+/// `None` on timeout.
 pub(crate) fn watch(
     namespace: &Namespace,
     targets: Vec<SocketAddr>,
     marker: String,
-    begun: Instant,
+    started: Instant,
 ) -> JoinHandle<Option<Duration>> {
     namespace.thread(move || {
         let runtime = tokio::runtime::Builder::new_current_thread()
@@ -120,23 +118,23 @@ pub(crate) fn watch(
             .build()
             .expect("the runtime starts");
         runtime.block_on(async {
-            let mut waits = JoinSet::new();
+            let mut tasks = JoinSet::new();
             for target in targets {
-                waits.spawn(serves(target, marker.clone(), begun));
+                tasks.spawn(serves(target, marker.clone(), started));
             }
-            let all = waits.join_all().await;
-            all.into_iter()
+            let times = tasks.join_all().await;
+            times.into_iter()
                 .collect::<Option<Vec<_>>>()
                 .and_then(|times| times.into_iter().max())
         })
     })
 }
 
-async fn serves(target: SocketAddr, marker: String, begun: Instant) -> Option<Duration> {
-    while begun.elapsed() < LIMIT {
-        let answer = ask(target, "/", LIMIT).await;
-        if answer.is_ok_and(|answer| answer.header(MARKER) == Some(&marker)) {
-            return Some(begun.elapsed());
+async fn serves(target: SocketAddr, marker: String, started: Instant) -> Option<Duration> {
+    while started.elapsed() < LIMIT {
+        let response = ask(target, "/", LIMIT).await;
+        if response.is_ok_and(|response| response.header(MARKER) == Some(&marker)) {
+            return Some(started.elapsed());
         }
         sleep(LOOK_AGAIN).await;
     }

@@ -1,4 +1,4 @@
-//! From `hafleet apply` with a new name until all nodes show its certificate.
+//! The time from applying a spec with a new ACME certificate until all nodes serve that certificate.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -13,32 +13,32 @@ use crate::figure::{Figure, percentile_ms, progress};
 
 const TLS_PORT: u16 = 8443;
 
-/// A fleet with an issuer that takes no time of its own, and with a zone.
+/// A fleet with an ACME CA (Pebble, without added delays) and a DNS server (Knot).
 struct Scene {
     fleet: Fleet,
     knot: Knot,
     pebble: Pebble,
 }
 
-/// Has `rounds` new names served, each proved by HTTP and by DNS in turn.
+/// Obtains `rounds` certificates each with HTTP-01 and DNS-01 challenges, alternating between the two.
 pub(crate) fn measure(rounds: u32) -> Vec<Figure> {
-    let scene = Scene::start();
-    let (mut by_http, mut by_dns) = (Vec::new(), Vec::new());
+    let fixture = Scene::start();
+    let (mut http_times, mut dns_times) = (Vec::new(), Vec::new());
     for round in 0..rounds {
-        by_http.push(scene.arrive(round, "http"));
-        let took = scene.arrive(round, "dns");
-        by_dns.push(took);
-        let last = format!("{} ms with DNS-01", took.as_millis());
-        progress("new certificates", round + 1, rounds, &last);
+        http_times.push(fixture.arrive(round, "http"));
+        let elapsed = fixture.arrive(round, "dns");
+        dns_times.push(elapsed);
+        let detail = format!("{} ms with DNS-01", elapsed.as_millis());
+        progress("new certificates", round + 1, rounds, &detail);
     }
-    let figure = |how: &str, times: &[Duration], limit: f64| {
-        let name = format!("apply until all nodes serve a new certificate, {how}, p50");
-        let beside = format!("p99 {:.0} ms", percentile_ms(times, 99));
-        Figure::under(&name, percentile_ms(times, 50), "ms", limit).beside(beside)
+    let result = |challenge: &str, times: &[Duration], limit: f64| {
+        let name = format!("apply until all nodes serve a new certificate, {challenge}, p50");
+        let note = format!("p99 {:.0} ms", percentile_ms(times, 99));
+        Figure::under(&name, percentile_ms(times, 50), "ms", limit).beside(note)
     };
     vec![
-        figure("HTTP-01", &by_http, 5_000.0),
-        figure("DNS-01", &by_dns, 10_000.0),
+        result("HTTP-01", &http_times, 5_000.0),
+        result("DNS-01", &dns_times, 10_000.0),
     ]
 }
 
@@ -63,13 +63,13 @@ impl Scene {
         }
     }
 
-    /// How long it takes until all nodes show a certificate that is proved by `challenge`.
+    /// Returns the time until all nodes serve a new certificate that is validated with `challenge`.
     fn arrive(&self, round: u32, challenge: &str) -> Duration {
         let (fleet, name) = (&self.fleet, format!("{challenge}-{round}"));
         let addresses = fleet.numbers().into_iter();
         let addresses = addresses.map(|number| fleet.node(number).address());
         let addresses: Vec<_> = addresses.collect();
-        let proved = match challenge {
+        let challenge_fields = match challenge {
             "http" => format!("names: {addresses:?}"),
             _ => format!(
                 "names: [{name}.example.com], challenge: dns, zone: example.com, provider: {{rfc2136: {{server: '{}', key: fleet}}}}",
@@ -80,29 +80,29 @@ impl Scene {
             "    binds:\n      - {{address: node, port: 80}}\n      - {{address: node, port: {TLS_PORT}, tls: {{certificates: [{name}]}}}}\n"
         );
         let spec = format!(
-            "{}\nfiles:\n  {}\ncertificates:\n  - {{name: {name}, issuers: [{}], {proved}}}\n",
+            "{}\nfiles:\n  {}\ncertificates:\n  - {{name: {name}, issuers: [{}], {challenge_fields}}}\n",
             fleet.spec(&name).replacen("    binds:\n", &binds, 1),
             self.pebble.file(),
             self.pebble.issuer()
         );
-        let shown = || {
-            let shown = addresses.iter().map(|address| {
+        let served_certificates = || {
+            let certificates = addresses.iter().map(|address| {
                 let address = SocketAddr::from((*address, TLS_PORT));
                 pem_issued(&fleet.client(), fleet.outside(), address, "Pebble")
             });
-            shown.collect::<Vec<_>>()
+            certificates.collect::<Vec<_>>()
         };
-        let before = shown();
-        let begun = Instant::now();
+        let before = served_certificates();
+        let started = Instant::now();
         fleet.apply(1, &spec);
         wait_for("all nodes serve a new certificate", PATIENCE, || {
-            let now = shown();
-            let is_new = now
+            let current = served_certificates();
+            let is_new = current
                 .iter()
                 .zip(&before)
-                .all(|(now, before)| now.is_some() && now != before);
+                .all(|(current, before)| current.is_some() && current != before);
             is_new.then_some(()).ok_or("a node does not serve it yet")
         });
-        begun.elapsed()
+        started.elapsed()
     }
 }

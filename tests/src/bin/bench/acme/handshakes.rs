@@ -1,4 +1,4 @@
-//! Handshakes while the certificate is replaced again and again.
+//! Failed TLS handshakes while a certificate is replaced repeatedly.
 
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
@@ -15,20 +15,19 @@ use crate::node::call::{Answer, Ask};
 use crate::node::site::Site;
 
 const NAME: &str = "failed handshakes during certificate replacement";
-/// Where the helper has HAProxy listen by TLS.
+/// The port of the TLS bind that the helper configures.
 const PORT: u16 = 8443;
-/// A handshake takes no longer.
 const LIMIT: Duration = Duration::from_secs(10);
 
 /// Replaces a certificate `rounds` times.
 pub(crate) fn measure(rounds: u32) -> Vec<Figure> {
-    let figure = failed(rounds);
-    vec![figure.unwrap_or_else(|why| Figure::missing(NAME, "", &why))]
+    let result = failed(rounds);
+    vec![result.unwrap_or_else(|why| Figure::missing(NAME, "", &why))]
 }
 
 fn failed(rounds: u32) -> Result<Figure, String> {
-    let site = Site::new();
-    let mut helper = site.helper()?;
+    let testbed = Site::new();
+    let mut helper = testbed.helper()?;
     let target = Site::targets()
         .first()
         .ok_or("the testbed has no address")?
@@ -36,46 +35,47 @@ fn failed(rounds: u32) -> Result<Figure, String> {
     let target = SocketAddr::from((target, PORT));
     let config = WebTrust::anybody().map_err(|error| error.to_string())?;
     let config = Arc::new(config.config());
-    let is_over = Arc::new(AtomicBool::new(false));
-    let shake = {
-        let is_over = Arc::clone(&is_over);
-        site.clients
-            .thread(move || shake(target, &config, &is_over))
+    let stop = Arc::new(AtomicBool::new(false));
+    let client_thread = {
+        let stop = Arc::clone(&stop);
+        testbed.clients
+            .thread(move || shake(target, &config, &stop))
     };
-    let answer = helper.ask(&Ask::Certificates {
+    let response = helper.ask(&Ask::Certificates {
         certificates: 1,
         rounds,
     });
-    is_over.store(true, Ordering::Relaxed);
-    let (good, bad) = shake
+    stop.store(true, Ordering::Relaxed);
+    let (succeeded, failures) = client_thread
         .join()
         .map_err(|_| "the client thread panicked".to_owned())?;
-    match answer {
-        Answer::Replaced { times } if good > 0 => {
-            let beside = format!("of {} during {} replacements", good + bad, times.len());
-            Ok(Figure::exactly(NAME, f64::from(bad), "", 0.0).beside(beside))
+    match response {
+        Answer::Replaced { times } if succeeded > 0 => {
+            let note = format!("of {} during {} replacements", succeeded + failures, times.len());
+            Ok(Figure::exactly(NAME, f64::from(failures), "", 0.0).beside(note))
         }
         Answer::Refused { words } => Err(words),
-        other => Err(format!("{good} handshakes, {other:?}")),
+        other => Err(format!("{succeeded} handshakes, {other:?}")),
     }
 }
 
-/// Handshakes one after the other once HAProxy takes them: how many succeed, and how many do not.
-fn shake(target: SocketAddr, config: &Arc<ClientConfig>, is_over: &AtomicBool) -> (u32, u32) {
+/// Waits for the first successful handshake, then performs sequential handshakes until `stop` is set. Returns the
+/// numbers of successes and failures.
+fn shake(target: SocketAddr, config: &Arc<ClientConfig>, stop: &AtomicBool) -> (u32, u32) {
     wait_until("HAProxy listens", 3 * LIMIT, || {
-        is_over.load(Ordering::Relaxed) || handshake(target, config).is_ok()
+        stop.load(Ordering::Relaxed) || handshake(target, config).is_ok()
     });
-    let (mut good, mut bad) = (0, 0);
-    while !is_over.load(Ordering::Relaxed) {
+    let (mut succeeded, mut failures) = (0, 0);
+    while !stop.load(Ordering::Relaxed) {
         match handshake(target, config) {
-            Ok(()) => good += 1,
+            Ok(()) => succeeded += 1,
             Err(error) => {
                 eprintln!("a handshake failed: {error}");
-                bad += 1;
+                failures += 1;
             }
         }
     }
-    (good, bad)
+    (succeeded, failures)
 }
 
 fn handshake(target: SocketAddr, config: &Arc<ClientConfig>) -> std::io::Result<()> {

@@ -1,13 +1,13 @@
-//! Certificates that the fleet gets by itself: how soon a new name is served, and what clients notice of renewals.
+//! ACME certificates: the time until a new certificate is served, and the effect of renewals on clients.
 
 mod arrival;
 mod handshakes;
 
 use crate::figure::Figure;
 
-/// Measures all; `rounds` gives how often something is done, by how often it is done in full.
-pub(crate) fn measure(rounds: impl Fn(u32) -> u32) -> Vec<Figure> {
-    let mut figures = arrival::measure(rounds(20));
-    figures.extend(handshakes::measure(rounds(600)));
-    figures
+/// Runs the group. `scale` maps a full round count to the count for this run.
+pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Figure> {
+    let mut results = arrival::measure(scale(20));
+    results.extend(handshakes::measure(scale(600)));
+    results
 }

@@ -1,4 +1,5 @@
-//! Clients of an address that moves, who know when its new holder has announced itself.
+//! A load generator for a VIP that separates requests lost before the new holder's ARP announcement from those lost
+//! after it.
 
 use std::fs;
 use std::sync::Arc;
@@ -12,98 +13,99 @@ use tokio::task::JoinSet;
 
 use super::Target;
 
-/// A request that takes longer is lost.
+/// A request that takes longer counts as lost.
 const LIMIT: Duration = Duration::from_secs(3);
 
-/// What became of the requests.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Seen {
     pub(super) sent: u32,
-    /// Lost, though they began when the address had moved.
+    /// Lost requests that started after the new holder's announcement.
     pub(super) late: u32,
-    /// Lost, and begun before.
+    /// Lost requests that started before the announcement.
     pub(super) under_way: u32,
 }
 
-/// Requests under way, until they are stopped.
+/// A running load generator.
 pub(super) struct Clients {
     stop: Arc<AtomicBool>,
+    /// Returns each request's start time and whether the request was lost.
     requests: JoinHandle<Vec<(Instant, bool)>>,
+    /// Returns the time at which the VIP's MAC address last changed.
     announced: JoinHandle<Option<Instant>>,
 }
 
 impl Clients {
-    /// Begins `rate` requests a second from inside `namespace`.
+    /// Starts sending `rate` requests per second from `namespace`.
     pub(super) fn start(namespace: &Namespace, target: Target, rate: u32) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
         let requests = namespace.thread(move || runtime().block_on(asked(target, rate, &stopped)));
         let stopped = Arc::clone(&stop);
         let address = target.ip().to_string();
-        let announced = namespace.thread(move || {
+        let arp_watcher = namespace.thread(move || {
             runtime().block_on(async {
-                let (mut known, mut announced) = (None, None);
+                let (mut last_mac, mut announced_at) = (None, None);
                 while !stopped.load(Ordering::Relaxed) {
-                    let now = machine_at(&address);
-                    if now.is_some() && known.is_some() && now != known {
-                        announced = Some(Instant::now());
+                    let mac = machine_at(&address);
+                    if mac.is_some() && last_mac.is_some() && mac != last_mac {
+                        announced_at = Some(Instant::now());
                     }
-                    known = now.or(known);
+                    last_mac = mac.or(last_mac);
                     tokio::time::sleep(Duration::from_millis(1)).await;
                 }
-                announced
+                announced_at
             })
         });
         Self {
             stop,
             requests,
-            announced,
+            announced: arp_watcher,
         }
     }
 
     pub(super) fn stop(self) -> Seen {
         self.stop.store(true, Ordering::Relaxed);
-        let announced = self.announced.join().expect("the thread does not panic");
+        let announced_at = self.announced.join().expect("the thread does not panic");
         let requests = self.requests.join().expect("the thread does not panic");
-        let mut seen = Seen::default();
-        for (begun, is_lost) in requests {
-            seen.sent += 1;
+        let mut counts = Seen::default();
+        for (started, is_lost) in requests {
+            counts.sent += 1;
             if is_lost {
-                match announced.is_some_and(|announced| begun > announced) {
-                    true => seen.late += 1,
-                    false => seen.under_way += 1,
+                match announced_at.is_some_and(|announced_at| started > announced_at) {
+                    true => counts.late += 1,
+                    false => counts.under_way += 1,
                 }
             }
         }
-        seen
+        counts
     }
 }
 
 async fn asked(target: Target, rate: u32, stopped: &AtomicBool) -> Vec<(Instant, bool)> {
-    let (mut under_way, mut done) = (JoinSet::new(), Vec::new());
+    let (mut in_flight, mut finished) = (JoinSet::new(), Vec::new());
     let mut ticks = tokio::time::interval(Duration::from_secs(1) / rate);
     while !stopped.load(Ordering::Relaxed) {
         ticks.tick().await;
-        under_way.spawn(async move {
-            let begun = Instant::now();
-            (begun, ask(target, "/", LIMIT).await.is_err())
+        in_flight.spawn(async move {
+            let started = Instant::now();
+            (started, ask(target, "/", LIMIT).await.is_err())
         });
-        while let Some(Ok(request)) = under_way.try_join_next() {
-            done.push(request);
+        while let Some(Ok(request)) = in_flight.try_join_next() {
+            finished.push(request);
         }
     }
-    while let Some(Ok(request)) = under_way.join_next().await {
-        done.push(request);
+    while let Some(Ok(request)) = in_flight.join_next().await {
+        finished.push(request);
     }
-    done
+    finished
 }
 
-/// The hardware address behind `address`, as this thread's network knows it.
+/// Returns the MAC address of `address` from the ARP table of this thread's network namespace.
 fn machine_at(address: &str) -> Option<String> {
     let table = fs::read_to_string("/proc/thread-self/net/arp").ok()?;
     let line = table
         .lines()
         .find(|line| line.split_whitespace().next() == Some(address))?;
-    let machine = line.split_whitespace().nth(3)?;
-    (machine != "00:00:00:00:00:00").then(|| machine.to_owned())
+    let mac = line.split_whitespace().nth(3)?;
+    (mac != "00:00:00:00:00:00").then(|| mac.to_owned())
 }

@@ -1,4 +1,4 @@
-//! Elastic IPs: from a machine's end to the association with another, in moto's EC2.
+//! Elastic IP failover: the time from losing a machine until moto's EC2 associates its address with another instance.
 
 use std::time::{Duration, Instant};
 
@@ -8,28 +8,28 @@ use hafleet_tests::wait_for;
 use super::LIMIT;
 use crate::figure::{Figure, percentile_ms, progress};
 
-/// So many machines that lead are lost, and so many others; each has the address, and is back before the next.
+/// Runs `rounds` failovers each from the leader and from a follower. The lost machine returns before the next round.
 pub(super) fn measure(rounds: u32) -> Vec<Figure> {
     let elastic = Elastic::start(1);
     elastic.fleet.apply_everywhere(1, &elastic.spec());
-    let of = |what: &str, is_leader: bool, limit: f64| {
+    let measure_role = |label: &str, is_leader: bool, limit: f64| {
         let times = (1..=rounds).map(|round| {
-            let took = gone(&elastic, is_leader);
-            progress(what, round, rounds, &format!("{took:.2?}"));
-            took
+            let elapsed = gone(&elastic, is_leader);
+            progress(label, round, rounds, &format!("{elapsed:.2?}"));
+            elapsed
         });
         let times: Vec<_> = times.collect();
-        let of = |percent| percentile_ms(&times, percent) / 1e3;
-        let beside = format!("{rounds} rounds, median {:.2} s", of(50));
-        Figure::under(&format!("{what}, p99"), of(99), "s", limit).beside(beside)
+        let percentile_s = |percent| percentile_ms(&times, percent) / 1e3;
+        let note = format!("{rounds} rounds, median {:.2} s", percentile_s(50));
+        Figure::under(&format!("{label}, p99"), percentile_s(99), "s", limit).beside(note)
     };
     vec![
-        of(
+        measure_role(
             "leader machine lost until its Elastic IP moves",
             true,
             4.5,
         ),
-        of(
+        measure_role(
             "follower machine lost until its Elastic IP moves",
             false,
             2.5,
@@ -37,38 +37,39 @@ pub(super) fn measure(rounds: u32) -> Vec<Figure> {
     ]
 }
 
-/// The machine that has the address is gone, without a word to anybody, until another has it.
+/// Steers the address to the leader or a follower, disconnects that machine silently, and returns the time until the
+/// address moves.
 fn gone(elastic: &Elastic, is_leader: bool) -> Duration {
     let (fleet, id) = (&elastic.fleet, &elastic.addresses[0]);
     let leader = fleet.leader();
-    let wanted = match is_leader {
+    let candidates = match is_leader {
         true => vec![leader],
         false => fleet.but(&[leader]),
     };
     let others: Vec<_> = fleet
         .numbers()
         .into_iter()
-        .filter(|number| !wanted.contains(number))
+        .filter(|number| !candidates.contains(number))
         .collect();
-    let each = |word: &str| {
+    let run_on_others = |subcommand: &str| {
         for number in &others {
             let node = fleet.node(*number).id();
-            fleet.client().run(&["node", word, node]).expect_code(0);
+            fleet.client().run(&["node", subcommand, node]).expect_code(0);
         }
     };
-    each("drain");
-    let holder = elastic.wait_at(id, &wanted);
-    each("undrain");
+    run_on_others("drain");
+    let holder = elastic.wait_at(id, &candidates);
+    run_on_others("undrain");
     fleet.wait_formed();
-    let begun = Instant::now();
+    let started = Instant::now();
     fleet.cut_off(holder);
     wait_for("the Elastic IP moves", LIMIT, || {
-        let now = elastic.holder(id);
-        let elsewhere = now.filter(|now| *now != holder);
-        elsewhere.ok_or_else(|| format!("the holder is {now:?}"))
+        let current = elastic.holder(id);
+        let new_holder = current.filter(|current| *current != holder);
+        new_holder.ok_or_else(|| format!("the holder is {current:?}"))
     });
-    let took = begun.elapsed();
+    let elapsed = started.elapsed();
     fleet.rejoin(holder);
     fleet.wait_formed();
-    took
+    elapsed
 }

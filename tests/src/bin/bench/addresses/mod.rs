@@ -1,4 +1,4 @@
-//! Addresses that move between load balancers, by real keepaliveds: what clients notice, and who has one twice.
+//! VIP failover with real keepalived processes: failover time, lost requests, duplicate holders and spurious moves.
 
 mod clients;
 mod elastic;
@@ -19,36 +19,35 @@ use crate::figure::{Figure, percentile_ms, progress, told};
 use clients::Clients;
 use watch::Watch;
 
-/// When an address counts as lost.
 const LIMIT: Duration = Duration::from_secs(60);
-/// A request to a machine that is gone gets no answer; one that is there answers within.
+/// A live machine responds within this time. A lost machine never responds.
 const ANSWER: Duration = Duration::from_millis(100);
-/// How long the fleet works under full load.
 const LOAD_SECS: u32 = 600;
 
-/// Measures the parts that have `part` in their name, `keepalived` and `elastic`; `rounds` gives how often something is done, by how
-/// often it is done in full.
-pub(crate) fn measure(rounds: impl Fn(u32) -> u32, part: &str) -> Vec<Figure> {
+/// Runs the parts (`keepalived` and `elastic`) whose names contain `part`. `scale` maps a full round count to the count
+/// for this run.
+pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Figure> {
     let elastic = match "elastic".contains(part) {
-        true => told(elastic::measure(rounds(20))),
+        true => told(elastic::measure(scale(20))),
         false => Vec::new(),
     };
     if !"keepalived".contains(part) {
         return elastic;
     }
-    let stage = Arc::new(Stage::set());
-    let mut figures = told(stage.gone(rounds(50), true));
-    figures.extend(told(stage.drained(rounds(10))));
-    figures.extend(told(stage.twice(rounds(50))));
-    figures.extend(told(stage.at_load(rounds(LOAD_SECS))));
-    figures.extend(told(stage.gone(rounds(50), false)));
-    figures.extend(elastic);
-    figures
+    let fixture = Arc::new(Stage::set());
+    let mut results = told(fixture.gone(scale(50), true));
+    results.extend(told(fixture.drained(scale(10))));
+    results.extend(told(fixture.twice(scale(50))));
+    results.extend(told(fixture.at_load(scale(LOAD_SECS))));
+    results.extend(told(fixture.gone(scale(50), false)));
+    results.extend(elastic);
+    results
 }
 
-/// A fleet of three with two addresses.
+/// A three-node fleet with two VIPs.
 struct Stage {
     fleet: Fleet,
+    /// The `hafleet agent vrrp` process of each node.
     movers: Mutex<Vec<Child>>,
 }
 
@@ -61,20 +60,20 @@ impl Stage {
             FREE[0], FREE[1]
         );
         fleet.apply_everywhere(1, &spec);
-        let movers = fleet
+        let vrrp_processes = fleet
             .numbers()
             .into_iter()
             .map(|number| fleet.start_vrrp(number));
-        let movers = movers.collect();
-        let stage = Self {
+        let vrrp_processes = vrrp_processes.collect();
+        let fixture = Self {
             fleet,
-            movers: Mutex::new(movers),
+            movers: Mutex::new(vrrp_processes),
         };
-        stage.settle();
-        stage
+        fixture.settle();
+        fixture
     }
 
-    /// The node that has the first address, alone.
+    /// Waits until exactly one node holds the first VIP, and returns that node.
     fn holder(&self) -> usize {
         wait_for("exactly one node holds the VIP", LIMIT, || {
             match self.fleet.at(ADDRESS).as_slice() {
@@ -84,25 +83,26 @@ impl Stage {
         })
     }
 
-    /// Waits until each address is at one node and all agents say so, and nothing moves any more.
+    /// Waits until each VIP has had the same single holder for 3 s.
     fn settle(&self) {
         let mut last = (Vec::new(), Instant::now());
         wait_for("the VIPs settle", LIMIT, || {
-            let at = FREE[..2]
+            let holders_by_vip = FREE[..2]
                 .iter()
                 .map(|address| self.fleet.at((*address).into()));
-            let at: Vec<_> = at.collect();
-            if last.0 != at {
-                last = (at.clone(), Instant::now());
+            let holders_by_vip: Vec<_> = holders_by_vip.collect();
+            if last.0 != holders_by_vip {
+                last = (holders_by_vip.clone(), Instant::now());
             }
-            let is_one = at.iter().all(|holders| holders.len() == 1);
-            (is_one && last.1.elapsed() > Duration::from_secs(3))
+            let has_single_holders = holders_by_vip.iter().all(|holders| holders.len() == 1);
+            (has_single_holders && last.1.elapsed() > Duration::from_secs(3))
                 .then_some(())
-                .ok_or_else(|| format!("{at:?}"))
+                .ok_or_else(|| format!("{holders_by_vip:?}"))
         });
     }
 
-    /// The machine that has the address is gone, with all agents alive or none.
+    /// Measures the time from losing the holder's machine until the VIP responds on another node, with all agents
+    /// either running or killed.
     fn gone(&self, rounds: u32, with_agents: bool) -> Vec<Figure> {
         if !with_agents {
             self.fleet
@@ -110,7 +110,7 @@ impl Stage {
                 .into_iter()
                 .for_each(|number| self.fleet.kill_agent(number));
         }
-        let what = match with_agents {
+        let label = match with_agents {
             true => "machine lost until its VIP responds elsewhere, max",
             false => "the same without agents, max",
         };
@@ -118,27 +118,27 @@ impl Stage {
         for round in 1..=rounds {
             let holder = self.holder();
             self.fleet.unplug(holder);
-            let begun = Instant::now();
+            let started = Instant::now();
             wait_for("the VIP responds on another node", LIMIT, || {
                 ask_from(self.fleet.outside(), (ADDRESS, TRAFFIC_PORT).into(), ANSWER)
                     .map_err(|fault| fault.to_string())
             });
-            times.push(begun.elapsed());
-            progress(what, round, rounds, &format!("{:.2?}", begun.elapsed()));
+            times.push(started.elapsed());
+            progress(label, round, rounds, &format!("{:.2?}", started.elapsed()));
             self.fleet.plug(holder);
             self.settle();
         }
         let slowest = percentile_ms(&times, 100) / 1e3;
         let median = percentile_ms(&times, 50) / 1e3;
         vec![
-            Figure::under(what, slowest, "s", 1.5)
+            Figure::under(label, slowest, "s", 1.5)
                 .beside(format!("{rounds} rounds, median {median:.2} s")),
         ]
     }
 
-    /// A drain under 1,000 requests a second.
+    /// Counts the requests lost when the holder is drained at 1,000 requests per second.
     fn drained(&self, rounds: u32) -> Vec<Figure> {
-        let (mut late, mut under_way, mut sent) = (0, 0, 0);
+        let (mut lost_after_move, mut lost_in_flight, mut sent) = (0, 0, 0);
         for round in 1..=rounds {
             let holder = self.holder();
             let id = self.fleet.node(holder).id();
@@ -154,13 +154,13 @@ impl Stage {
                 _ => Ok(()),
             });
             while_it_lasts(Instant::now(), Duration::from_secs(1), || ());
-            let seen = clients.stop();
-            (late, under_way, sent) = (
-                late + seen.late,
-                under_way + seen.under_way,
-                sent + seen.sent,
+            let counts = clients.stop();
+            (lost_after_move, lost_in_flight, sent) = (
+                lost_after_move + counts.late,
+                lost_in_flight + counts.under_way,
+                sent + counts.sent,
             );
-            progress("drains under load", round, rounds, &format!("{seen:?}"));
+            progress("drains under load", round, rounds, &format!("{counts:?}"));
             self.fleet
                 .client()
                 .run(&["node", "undrain", id])
@@ -169,19 +169,20 @@ impl Stage {
         }
         let name = "drain at 1,000 requests/s: lost requests that started after the new holder's announcement";
         vec![
-            Figure::exactly(name, f64::from(late), "requests", 0.0)
+            Figure::exactly(name, f64::from(lost_after_move), "requests", 0.0)
                 .beside(format!("{rounds} drains, {sent} requests")),
             Figure::plain(
                 "drain at 1,000 requests/s: lost in-flight requests",
-                f64::from(under_way),
+                f64::from(lost_in_flight),
                 "requests",
             ),
         ]
     }
 
-    /// keepaliveds are killed and started again, and machines cut off and joined.
+    /// Measures how long two connected nodes hold the same VIP while the holder's keepalived is killed, restarted and
+    /// partitioned.
     fn twice(self: &Arc<Self>, rounds: u32) -> Vec<Figure> {
-        let watch = Watch::begin(Arc::clone(self));
+        let monitor = Watch::begin(Arc::clone(self));
         for round in 1..=rounds {
             let holder = self.holder();
             for process in self.fleet.node(holder).namespace().processes() {
@@ -194,62 +195,62 @@ impl Stage {
             self.restart(holder);
             self.settle();
             let holder = self.holder();
-            watch.cut(Some(holder));
+            monitor.cut(Some(holder));
             self.fleet.unplug(holder);
             wait_for("another node takes over the VIP", LIMIT, || {
                 let others = self
                     .fleet
                     .at(ADDRESS)
                     .into_iter()
-                    .filter(|at| *at != holder);
+                    .filter(|node| *node != holder);
                 (others.count() > 0).then_some(()).ok_or("no other node holds it")
             });
             self.fleet.plug(holder);
-            watch.cut(None);
+            monitor.cut(None);
             self.settle();
             progress(
                 "kills, restarts and partitions",
                 round,
                 rounds,
-                &format!("{:.2?}", watch.longest()),
+                &format!("{:.2?}", monitor.longest()),
             );
         }
         let name = "VIP held by two connected nodes, max";
         vec![
-            Figure::under(name, watch.end().longest.as_secs_f64(), "s", 1.0)
+            Figure::under(name, monitor.end().longest.as_secs_f64(), "s", 1.0)
                 .beside(format!("{rounds} each of kills, restarts and partitions")),
         ]
     }
 
-    /// `hafleet vrrp` of node `number` is stopped in good order and started again.
+    /// Gracefully stops and restarts `hafleet agent vrrp` on node `number`.
     fn restart(&self, number: usize) {
-        let mut movers = self.movers.lock().expect("the lock is not poisoned");
-        let mover = &mut movers[number - 1];
-        let process = hafleet_tests::process::Process::find(mover.id());
+        let mut vrrp_processes = self.movers.lock().expect("the lock is not poisoned");
+        let child = &mut vrrp_processes[number - 1];
+        let process = hafleet_tests::process::Process::find(child.id());
         process
             .expect("the VRRP process is running")
             .signal(rustix::process::Signal::TERM);
-        mover.wait().expect("the VRRP process exits");
-        *mover = self.fleet.start_vrrp(number);
+        child.wait().expect("the VRRP process exits");
+        *child = self.fleet.start_vrrp(number);
     }
 
-    /// All cores are busy, and clients ask.
+    /// Counts spurious VIP moves under client traffic with all cores busy.
     fn at_load(self: &Arc<Self>, seconds: u32) -> Vec<Figure> {
-        let watch = Watch::begin(Arc::clone(self));
+        let monitor = Watch::begin(Arc::clone(self));
         let busy = Busy::all_processors();
         let clients = Clients::start(self.fleet.outside(), (ADDRESS, TRAFFIC_PORT).into(), 500);
         while_it_lasts(Instant::now(), Duration::from_secs(seconds.into()), || ());
         drop(busy);
-        let seen = clients.stop();
+        let counts = clients.stop();
         let name = "spurious VIP moves with all cores busy";
         vec![
-            Figure::exactly(name, f64::from(watch.end().moves), "moves", 0.0)
-                .beside(format!("{seconds} s, {} requests", seen.sent)),
+            Figure::exactly(name, f64::from(monitor.end().moves), "moves", 0.0)
+                .beside(format!("{seconds} s, {} requests", counts.sent)),
         ]
     }
 }
 
 const ADDRESS: IpAddr = IpAddr::V4(FREE[0]);
 
-/// Where clients ask.
+/// The address to which clients send requests.
 pub(super) type Target = SocketAddr;

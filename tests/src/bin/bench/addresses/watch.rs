@@ -1,4 +1,4 @@
-//! Who has the address, looked at all the time.
+//! Continuously polls which nodes hold the VIP.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -7,62 +7,61 @@ use std::time::{Duration, Instant};
 
 use super::{ADDRESS, Stage};
 
-/// What was seen.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Seen {
-    /// How long two nodes that hear each other had it, at most.
+    /// The longest time for which two connected nodes both held the VIP.
     pub(super) longest: Duration,
-    /// How often another node had it than before.
+    /// How often the holder changed.
     pub(super) moves: u32,
 }
 
-/// Looks until it is ended.
+/// A thread that polls the holders until it is stopped.
 pub(super) struct Watch {
     stop: Arc<AtomicBool>,
-    /// The node that hears no other; 0 for none.
+    /// The number of the partitioned node, or 0 if there is none.
     cut: Arc<AtomicUsize>,
     seen: Arc<Mutex<Seen>>,
     thread: JoinHandle<()>,
 }
 
 impl Watch {
-    pub(super) fn begin(stage: Arc<Stage>) -> Self {
-        let (stop, cut) = (
+    pub(super) fn begin(fixture: Arc<Stage>) -> Self {
+        let (stop, partitioned) = (
             Arc::new(AtomicBool::new(false)),
             Arc::new(AtomicUsize::new(0)),
         );
-        let seen = Arc::new(Mutex::new(Seen::default()));
-        let (stopped, away, told) = (Arc::clone(&stop), Arc::clone(&cut), Arc::clone(&seen));
+        let stats = Arc::new(Mutex::new(Seen::default()));
+        let (stopped, ignored_node, shared_stats) = (Arc::clone(&stop), Arc::clone(&partitioned), Arc::clone(&stats));
         let thread = std::thread::spawn(move || {
-            let (mut twice, mut last) = (None::<Instant>, None);
+            let (mut overlap_start, mut last_holder) = (None::<Instant>, None);
             while !stopped.load(Ordering::Relaxed) {
-                let away = away.load(Ordering::Relaxed);
-                let mut holders = stage.fleet.at(ADDRESS);
-                holders.retain(|holder| *holder != away);
-                let mut seen = told.lock().expect("the lock is not poisoned");
+                let ignored_node = ignored_node.load(Ordering::Relaxed);
+                let mut holders = fixture.fleet.at(ADDRESS);
+                holders.retain(|holder| *holder != ignored_node);
+                let mut stats = shared_stats.lock().expect("the lock is not poisoned");
                 if holders.len() > 1 {
-                    let since = *twice.get_or_insert_with(Instant::now);
-                    seen.longest = seen.longest.max(since.elapsed());
+                    let since = *overlap_start.get_or_insert_with(Instant::now);
+                    stats.longest = stats.longest.max(since.elapsed());
                 } else {
-                    twice = None;
+                    overlap_start = None;
                 }
                 if let [holder] = holders.as_slice() {
-                    seen.moves += u32::from(last.is_some_and(|last| last != *holder));
-                    last = Some(*holder);
+                    stats.moves += u32::from(last_holder.is_some_and(|last_holder| last_holder != *holder));
+                    last_holder = Some(*holder);
                 }
-                drop(seen);
+                drop(stats);
                 hafleet_tests::while_it_lasts(Instant::now(), Duration::from_millis(1), || ());
             }
         });
         Self {
             stop,
-            cut,
-            seen,
+            cut: partitioned,
+            seen: stats,
             thread,
         }
     }
 
-    /// From now on this node hears no other.
+    /// Sets the node that is partitioned from the others, and therefore ignored as a holder.
     pub(super) fn cut(&self, node: Option<usize>) {
         self.cut.store(node.unwrap_or_default(), Ordering::Relaxed);
     }
@@ -74,7 +73,7 @@ impl Watch {
     pub(super) fn end(self) -> Seen {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().expect("the thread does not panic");
-        let seen = self.seen.lock().expect("the lock is not poisoned");
-        *seen
+        let stats = self.seen.lock().expect("the lock is not poisoned");
+        *stats
     }
 }
