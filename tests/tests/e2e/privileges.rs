@@ -1,5 +1,4 @@
-//! An agent that is not root: with a user of its own and the two capabilities that its unit leaves it, it does all that it
-//! has to.
+//! An agent that runs as a non-root user with only the two capabilities that its systemd unit grants.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
@@ -9,14 +8,14 @@ use std::process::Command;
 use hafleet_api::v1;
 use hafleet_tests::{Fleet, wait_for};
 
-/// Nobody, who is there on every machine.
+/// The UID of `nobody`, which exists on every machine.
 const USER: u32 = 65_534;
-/// What the unit leaves.
+/// The capabilities that the unit grants, in `setpriv` syntax.
 const CAPABILITIES: &str = "+net_admin,+net_bind_service";
 /// `CAP_NET_BIND_SERVICE` is bit 10, `CAP_NET_ADMIN` bit 12 (capabilities(7)).
 const MASK: u64 = 1 << 10 | 1 << 12;
 
-/// Gives `path` and all below it to [`USER`].
+/// Recursively changes the owner of `path` to [`UID`].
 fn give(path: &Path) {
     chown(path, Some(USER), Some(USER)).expect("root may give files away");
     if path.is_dir() {
@@ -26,51 +25,51 @@ fn give(path: &Path) {
     }
 }
 
-/// A fleet of one whose agent runs as [`USER`], with what else `haproxy` says of its HAProxy.
-fn fleet(haproxy: &'static str) -> Fleet {
+/// Prepares a single-node fleet whose agent runs as [`UID`], with `haproxy_setting` added to its `[haproxy]` section.
+fn fleet(haproxy_setting: &'static str) -> Fleet {
     let mut fleet = Fleet::builder()
         .nodes(1)
-        .settings(move |settings| settings.haproxy.push(haproxy.to_owned()))
+        .settings(move |settings| settings.haproxy.push(haproxy_setting.to_owned()))
         .prepare();
-    let program = fleet.scratch().path().join("hafleet");
-    fs::copy(hafleet_tests::machine::hafleet(), &program).expect("a copy that others may run");
-    let (user, kept) = (USER.to_string(), format!("-all,{CAPABILITIES}"));
-    let words = [
+    let binary = fleet.scratch().path().join("hafleet");
+    fs::copy(hafleet_tests::machine::hafleet(), &binary).expect("a copy that others may run");
+    let (uid, capabilities) = (USER.to_string(), format!("-all,{CAPABILITIES}"));
+    let launcher = [
         "setpriv",
         "--reuid",
-        &user,
+        &uid,
         "--regid",
-        &user,
+        &uid,
         "--clear-groups",
         "--no-new-privs",
         "--inh-caps",
-        &kept,
+        &capabilities,
         "--ambient-caps",
-        &kept,
+        &capabilities,
         "--bounding-set",
-        &kept,
+        &capabilities,
         "--",
     ];
     let settings = fleet.node_mut(1).settings_mut();
-    settings.launcher = words.map(str::to_owned).to_vec();
-    settings.program = program;
+    settings.launcher = launcher.map(str::to_owned).to_vec();
+    settings.program = binary;
     let node = fleet.node(1);
     node.settings().write();
     give(&node.settings().home);
     give(&node.settings().identity);
-    let open = fs::Permissions::from_mode(0o755);
+    let world_readable = fs::Permissions::from_mode(0o755);
     for directory in [fleet.scratch().path(), &fleet.scratch().path().join("pki")] {
-        fs::set_permissions(directory, open.clone()).expect("a directory that others may enter");
+        fs::set_permissions(directory, world_readable.clone()).expect("a directory that others may enter");
     }
     fleet
 }
 
 fn reported(fleet: &Fleet) -> v1::NodeDetail {
-    let words = ["node", "show", "n1", "--output", "json"];
-    fleet.client().run(&words).expect_code(0).json()
+    let args = ["node", "show", "n1", "--output", "json"];
+    fleet.client().run(&args).expect_code(0).json()
 }
 
-/// The user and the effective capabilities of a process.
+/// Returns the UID and the effective capabilities of a process.
 fn standing(pid: u32) -> (u32, u64) {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs");
     let field = |name: &str| {
@@ -85,13 +84,13 @@ fn standing(pid: u32) -> (u32, u64) {
     (field("Uid:").parse().expect("a user"), mask)
 }
 
-/// Starts the agent, has it serve on port 80 and reload, and returns how it handed over.
+/// Starts the agent, serves port 80 and reloads. Returns the handover methods that were used.
 fn serve_and_reload(fleet: &Fleet) -> String {
     fleet.node(1).start_agent();
     fleet.wait_formed();
     let agent = fleet.node(1).agent_process();
     assert_eq!(standing(agent.pid), (USER, MASK));
-    // Nobody but root, not even another process of its user, looks into its memory or its environment (proc(5)).
+    // Only root can read the agent's memory and environment, not even other processes of the same user (proc(5)).
     for file in ["environ", "mem"] {
         let path = format!("/proc/{}/{file}", agent.pid);
         let owner = fs::metadata(path).expect("it runs").uid();
@@ -106,10 +105,10 @@ fn serve_and_reload(fleet: &Fleet) -> String {
     wait_for("port 80 is served", hafleet_tests::fleet::PATIENCE, || {
         let mut curl = Command::new("curl");
         curl.args(["--silent", "--include", "--max-time", "5", &url]);
-        let answer = fleet.outside().output(&mut curl);
-        match answer.contains("second") {
+        let response = fleet.outside().output(&mut curl);
+        match response.contains("second") {
             true => Ok(()),
-            false => Err(answer),
+            false => Err(response),
         }
     });
     let detail = reported(fleet);
@@ -123,7 +122,7 @@ fn serve_and_reload(fleet: &Fleet) -> String {
 
 #[test]
 #[ignore = "needs root"]
-fn two_capabilities_are_enough_to_pass_sockets() {
+fn pass_fds_handover_works_without_root() {
     let fleet = fleet("handover = \"pass-fds\"");
     let handovers = serve_and_reload(&fleet);
     assert!(handovers.contains("pass-fds"), "{handovers}");
@@ -131,7 +130,7 @@ fn two_capabilities_are_enough_to_pass_sockets() {
 
 #[test]
 #[ignore = "needs root"]
-fn two_capabilities_are_enough_to_drop_first_packets() {
+fn drop_syn_handover_works_without_root() {
     let fleet = fleet("handover = \"drop-syn\"");
     let handovers = serve_and_reload(&fleet);
     assert!(handovers.contains("drop-syn"), "{handovers}");
@@ -139,7 +138,7 @@ fn two_capabilities_are_enough_to_drop_first_packets() {
 
 #[test]
 #[ignore = "needs root"]
-fn two_capabilities_are_enough_to_have_the_kernel_move_connections() {
+fn migrate_handover_works_without_root() {
     let fleet = fleet("handover = \"migrate\"");
     let handovers = serve_and_reload(&fleet);
     assert!(handovers.contains("migrate"), "{handovers}");
@@ -147,34 +146,34 @@ fn two_capabilities_are_enough_to_have_the_kernel_move_connections() {
 
 #[test]
 #[ignore = "needs root"]
-fn what_comes_through_an_haproxy_of_roots_is_not_taken_for_roots() {
+fn request_proxied_by_a_root_haproxy_is_not_trusted_as_root() {
     let mut fleet = fleet("handover = \"pass-fds\"");
-    let part = "[lb_agent]\ndefault_backend = \"app\"\nscope = \"node\"\n";
+    let section = "[lb_agent]\ndefault_backend = \"app\"\nscope = \"node\"\n";
     let settings = fleet.node_mut(1).settings_mut();
-    settings.parts.push(part.to_owned());
+    settings.parts.push(section.to_owned());
     settings.write();
     fleet.node(1).start_agent();
     fleet.wait_formed();
-    let own = fleet.node(1).address();
-    let text = format!(
+    let address = fleet.node(1).address();
+    let config = format!(
         "defaults\n    mode http\n    timeout connect 5s\n    timeout client 30s\n    timeout server 30s\n\
-         listen open\n    bind {own}:8081\n    server agent 127.0.0.1:6666\n"
+         listen open\n    bind {address}:8081\n    server agent 127.0.0.1:6666\n"
     );
-    // The agent may not look which connections it holds.
-    let mut open = Command::new("haproxy");
-    open.args(["-db", "-f"])
-        .arg(fleet.scratch().file("open.cfg", &text));
-    let mut open = fleet.node(1).namespace().spawn(&mut open);
-    let url = format!("http://{own}:8081/reload");
-    let refused = wait_for("the agent responds", hafleet_tests::fleet::PATIENCE, || {
+    // The unprivileged agent cannot inspect this process's sockets.
+    let mut root_haproxy = Command::new("haproxy");
+    root_haproxy.args(["-db", "-f"])
+        .arg(fleet.scratch().file("open.cfg", &config));
+    let mut root_haproxy = fleet.node(1).namespace().spawn(&mut root_haproxy);
+    let url = format!("http://{address}:8081/reload");
+    let rejection = wait_for("the agent responds", hafleet_tests::fleet::PATIENCE, || {
         let mut curl = Command::new("curl");
         curl.args(["-s", "--max-time", "5", "-H", "Host: 127.0.0.1"]);
-        curl.args(["--data-binary", &text, &url]);
-        let answer = fleet.outside().run(|| curl.output()).expect("curl runs");
-        let answer = String::from_utf8_lossy(&answer.stdout).into_owned();
-        (!answer.is_empty()).then_some(answer).ok_or("no response")
+        curl.args(["--data-binary", &config, &url]);
+        let response = fleet.outside().run(|| curl.output()).expect("curl runs");
+        let response = String::from_utf8_lossy(&response.stdout).into_owned();
+        (!response.is_empty()).then_some(response).ok_or("no response")
     });
-    open.kill().expect("it runs");
-    open.wait().expect("it ends");
-    assert!(refused.contains("comes through HAProxy"), "{refused}");
+    root_haproxy.kill().expect("it runs");
+    root_haproxy.wait().expect("it ends");
+    assert!(rejection.contains("comes through HAProxy"), "{rejection}");
 }

@@ -1,4 +1,4 @@
-//! Names in DNS follow the nodes in service, whoever dies, and nothing of others is touched.
+//! DNS records track the nodes in service through failures, and records that the fleet does not own are never modified.
 
 use std::time::Duration;
 
@@ -15,28 +15,28 @@ fn standing(list: &v1::ListDnsResponse, id: &str) -> Standing {
     node.map_or(Standing::Unspecified, v1::DnsNode::standing)
 }
 
-/// All that is held back of all names.
+/// Returns the reasons why changes to any name are withheld, joined into one string.
 fn held_back(list: &v1::ListDnsResponse) -> String {
-    let why = list.names.iter().flat_map(|name| name.held_back.clone());
-    why.collect::<Vec<_>>().join("; ")
+    let reasons = list.names.iter().flat_map(|name| name.held_back.clone());
+    reasons.collect::<Vec<_>>().join("; ")
 }
 
 #[test]
 #[ignore = "needs root"]
-fn names_follow_the_nodes_that_serve() {
+fn records_track_the_nodes_in_service() {
     let published = Published::start("");
     let fleet = &published.fleet;
     let follower = fleet.follower();
     let others = published.others(follower);
 
-    // Without an HAProxy that answers it is of no use to clients, though its agent is well.
+    // A node whose HAProxy is unresponsive is removed, although its agent is healthy.
     let haproxy = fleet.node(follower).haproxy();
     haproxy.signal(Signal::STOP);
     published.wait_published(&others);
     haproxy.signal(Signal::CONT);
     published.wait_published(&fleet.numbers());
 
-    // With HAProxy, and drained.
+    // A drained node is removed, although its HAProxy is healthy.
     published.drain("drain", follower, &fleet.numbers());
     published.wait_published(&others);
     published.drain("undrain", follower, &fleet.numbers());
@@ -53,8 +53,8 @@ fn names_follow_the_nodes_that_serve() {
     assert_eq!(held_back(&list), "");
     assert_eq!(list.names[0].nodes, ["n1", "n2", "n3"]);
     let table = fleet.client().run(&["dns"]).expect_code(0);
-    for words in [NAME, "as wanted", "in sync", "in service"] {
-        assert!(table.stdout.contains(words), "{words:?} is not in {table}");
+    for expected in [NAME, "as wanted", "in sync", "in service"] {
+        assert!(table.stdout.contains(expected), "{expected:?} is not in {table}");
     }
     let plan = fleet.client().run(&["dns", "plan"]).expect_code(0);
     assert!(plan.stdout.contains("nothing would change"), "{plan}");
@@ -62,13 +62,13 @@ fn names_follow_the_nodes_that_serve() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_node_that_is_gone_leaves_and_one_that_only_lost_its_agent_stays() {
+fn dead_node_is_removed_but_node_without_agent_stays() {
     let published = Published::start("");
     let fleet = &published.fleet;
     let (leader, follower) = (fleet.leader(), fleet.follower());
     let id = fleet.node(follower).id().to_owned();
 
-    // Its HAProxy serves on, which the leader sees for itself.
+    // The leader probes the node's HAProxy and finds that it still serves.
     fleet.kill_agent(follower);
     let list = published.wait_list(leader, |list| standing(list, &id) == Standing::Doubtful);
     assert!(list.names[0].nodes.contains(&id), "{list:#?}");
@@ -81,12 +81,12 @@ fn a_node_that_is_gone_leaves_and_one_that_only_lost_its_agent_stays() {
     fleet.restart(follower);
     published.wait_published(&fleet.numbers());
 
-    // It sees so by TLS, too, where only the published name leads anywhere.
+    // The probe also works over TLS, when only the published host name has a route.
     let directory = fleet.scratch().directory("www");
     let certificate = Certificate::make(directory, NAME, "ec:prime256v1");
     let files = ["key.pem", "chain.pem", "cert.pem"].map(|name| certificate.file(name));
-    let [key, chain, own] = files.each_ref().map(String::as_str);
-    let put = ["certificate", "put", "www.pem", key, chain, own];
+    let [key, chain, leaf] = files.each_ref().map(String::as_str);
+    let put = ["certificate", "put", "www.pem", key, chain, leaf];
     fleet.client().run(&put).expect_code(0);
     let tls =
         "    binds:\n      - { address: node, port: 8443, tls: { certificates: [www.pem] } }\n";
@@ -98,8 +98,8 @@ fn a_node_that_is_gone_leaves_and_one_that_only_lost_its_agent_stays() {
     fleet.wait_converged(&revision);
     wait_for("each node has its own record set", PATIENCE, || {
         let sets = published.sets();
-        let own = sets.iter().filter(|set| !set.identifier.is_empty());
-        (own.count() == 3).then_some(()).ok_or(format!("{sets:?}"))
+        let per_node = sets.iter().filter(|set| !set.identifier.is_empty());
+        (per_node.count() == 3).then_some(()).ok_or(format!("{sets:?}"))
     });
     fleet.kill_agent(follower);
     published.wait_list(leader, |list| standing(list, &id) == Standing::Doubtful);
@@ -108,26 +108,26 @@ fn a_node_that_is_gone_leaves_and_one_that_only_lost_its_agent_stays() {
 
 #[test]
 #[ignore = "needs root"]
-fn what_others_made_is_not_touched_until_it_is_adopted() {
+fn foreign_records_are_untouched_until_adopted() {
     let published = Published::prepare("shop", 3, Service::start());
     let fleet = &published.fleet;
     let (dns, zone) = (&published.service.dns, &published.service.zone);
-    let other = "mail.example.com";
+    let unrelated_name = "mail.example.com";
     dns.add(zone, NAME, "192.0.2.1");
-    dns.add(zone, other, "192.0.2.2");
+    dns.add(zone, unrelated_name, "192.0.2.2");
     published.publish("");
     let list = published.wait_held_back(2, "dns adopt");
     assert_eq!(list.names[0].name, NAME);
     assert_eq!(published.addresses(), ["192.0.2.1"]);
     assert_eq!(published.holder().0, 0, "there is no ownership record");
 
-    // Any agent takes it to the leader, and only for administrators.
+    // Any agent forwards the request to the leader. It requires the admin role.
     fleet.authority().person("eve", "operator");
     let denied = fleet.client_as("eve", &[1]).run(&["dns", "adopt", NAME]);
     assert_ne!(denied.code, Some(0), "{denied}");
     let adopt = ["dns", "adopt", NAME];
-    let answered = Terminal::answered(&fleet.client_of(2), &adopt, "for good: 192.0.2.1", "n\n");
-    assert_eq!(answered, Some(3));
+    let exit_code = Terminal::answered(&fleet.client_of(2), &adopt, "for good: 192.0.2.1", "n\n");
+    assert_eq!(exit_code, Some(3));
     assert_eq!(published.addresses(), ["192.0.2.1"]);
     for number in fleet.numbers() {
         let adopted = fleet.client_of(number).run(&adopt);
@@ -135,35 +135,35 @@ fn what_others_made_is_not_touched_until_it_is_adopted() {
     }
     published.wait_published(&fleet.numbers());
 
-    // Who sits at a terminal is told first what clients lose.
-    let lost = format!("clients find these names no more: {NAME} (10.");
-    let answered = Terminal::answered(&fleet.client_of(3), &["dns", "release"], &lost, "n\n");
-    assert_eq!(answered, Some(3));
+    // On a terminal, the command first describes the impact on clients and asks for confirmation.
+    let warning = format!("clients find these names no more: {NAME} (10.");
+    let exit_code = Terminal::answered(&fleet.client_of(3), &["dns", "release"], &warning, "n\n");
+    assert_eq!(exit_code, Some(3));
     published.wait_published(&fleet.numbers());
     let released = fleet.client_of(3).run(&["dns", "release"]).expect_code(0);
     assert!(released.stdout.contains(NAME), "{released}");
     released.expect_complaint(&["warning", NAME, "--yes"]);
     published.wait_published(&[]);
-    let left: Vec<_> = dns.sets(zone).into_iter().map(|set| set.name).collect();
+    let remaining: Vec<_> = dns.sets(zone).into_iter().map(|set| set.name).collect();
     assert_eq!(
-        left,
-        [format!("{other}.")],
+        remaining,
+        [format!("{unrelated_name}.")],
         "only the unrelated record remains"
     );
 }
 
 #[test]
 #[ignore = "needs root"]
-fn fewer_than_are_needed_are_never_published() {
+fn min_published_is_enforced() {
     let published = Published::start(", min_published: 3");
     let fleet = &published.fleet;
     let (leader, follower) = (fleet.leader(), fleet.follower());
 
-    // Who cannot leave its names is not said to be safe to stop.
+    // A node that cannot be removed from DNS is not reported as safe to stop.
     let id = fleet.node(follower).id().to_owned();
-    let words = ["node", "drain", &id, "--wait", "5s"];
-    let late = fleet.client().run(&words).expect_code(4);
-    late.expect_complaint(&["is in DNS", NAME, "min_published"]);
+    let args = ["node", "drain", &id, "--wait", "5s"];
+    let timed_out = fleet.client().run(&args).expect_code(4);
+    timed_out.expect_complaint(&["is in DNS", NAME, "min_published"]);
     published.wait_published(&fleet.numbers());
     published.drain("undrain", follower, &fleet.numbers());
 
@@ -174,12 +174,12 @@ fn fewer_than_are_needed_are_never_published() {
     let list = published.wait_list(leader, |list| {
         !list.has_majority && held_back(list).contains("min_published")
     });
-    // The first of them to die may have left before the second did.
-    let stay = list.names[0].nodes.len();
-    assert!(stay >= 2, "{list:#?}");
-    assert_eq!(published.addresses().len(), stay);
+    // The first node may have been removed before the second one died.
+    let remaining = list.names[0].nodes.len();
+    assert!(remaining >= 2, "{list:#?}");
+    assert_eq!(published.addresses().len(), remaining);
 
-    // One of them is enough.
+    // One returning node is enough to reach `min_published` and remove the other.
     fleet.restart(follower);
     let mut both = vec![leader, follower];
     both.sort_unstable();
@@ -191,14 +191,14 @@ fn fewer_than_are_needed_are_never_published() {
 fn assert_drain_outlasts_resolvers(published: &Published, follower: usize) {
     let fleet = &published.fleet;
     let id = fleet.node(follower).id().to_owned();
-    let words = ["node", "drain", &id, "--wait", "80s"];
-    let drained = fleet.client().run(&words).expect_code(0);
-    // The TTL of the name, from when all name servers are without the node.
+    let args = ["node", "drain", &id, "--wait", "80s"];
+    let drained = fleet.client().run(&args).expect_code(0);
+    // The command waits one TTL after all name servers have dropped the node.
     assert!(drained.took >= Duration::from_secs(5), "{drained}");
-    for words in ["may keep it for", "is out of DNS; no connections are left"] {
+    for expected in ["may keep it for", "is out of DNS; no connections are left"] {
         assert!(
-            drained.stderr.contains(words),
-            "{words:?} is not in {drained}"
+            drained.stderr.contains(expected),
+            "{expected:?} is not in {drained}"
         );
     }
     let list = published.wait_list(follower, |_| true);
@@ -208,11 +208,11 @@ fn assert_drain_outlasts_resolvers(published: &Published, follower: usize) {
 
 #[test]
 #[ignore = "needs root"]
-fn a_drain_outlasts_what_resolvers_keep_of_a_name_and_of_a_weight() {
+fn drain_waits_for_the_ttl_with_simple_and_weighted_routing() {
     let published = Published::start("");
     let (fleet, dns) = (&published.fleet, &published.service.dns);
     let (leader, follower) = (fleet.leader(), fleet.follower());
-    // Each who asks counts from when he sees it out.
+    // Each invocation counts the TTL from when it first sees the node removed.
     for _ in 0..2 {
         assert_drain_outlasts_resolvers(&published, follower);
     }
@@ -220,23 +220,23 @@ fn a_drain_outlasts_what_resolvers_keep_of_a_name_and_of_a_weight() {
     published.wait_published(&fleet.numbers());
 
     published.publish(", routing: weighted");
-    let wait_weight = |is_it: fn(u8) -> bool| {
+    let wait_weight = |predicate: fn(u8) -> bool| {
         let id = fleet.node(follower).id();
         wait_for("the record has the expected weight", PATIENCE, || {
             let sets = published.sets();
             let set = sets.iter().find(|set| set.identifier.ends_with(id));
             let weight = set.and_then(|set| set.weight);
-            let is_it = weight.is_some_and(is_it);
-            is_it.then_some(()).ok_or(format!("{sets:#?}"))
+            let is_expected = weight.is_some_and(predicate);
+            is_expected.then_some(()).ok_or(format!("{sets:#?}"))
         });
     };
     wait_weight(|weight| weight > 0);
-    // What changes while Route53 is away is published when it is back.
+    // A change during a Route53 outage is published after the outage.
     dns.break_down();
     published.drain("drain", follower, &fleet.numbers());
     published.wait_held_back(leader, "does not answer");
     dns.mend();
-    // Where there are weights, a drained node has none of it.
+    // With weighted routing, a drained node keeps its record with weight 0.
     wait_weight(|weight| weight == 0);
     assert_eq!(published.addresses().len(), 3);
     assert_drain_outlasts_resolvers(&published, follower);
@@ -258,8 +258,8 @@ fn status_commands_send_no_requests_and_plans_share_a_read() {
 
     let before = published.witness().calls();
     let check = fleet.client().run(&["check", "dns"]).expect_code(0);
-    for words in ["1 of 1 names had the desired records", "read_age="] {
-        assert!(check.stdout.contains(words), "{check}");
+    for expected in ["1 of 1 names had the desired records", "read_age="] {
+        assert!(check.stdout.contains(expected), "{check}");
     }
     fleet.client().run(&["dns"]).expect_code(0);
     assert_eq!(published.witness().calls(), before);

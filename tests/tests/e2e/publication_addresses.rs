@@ -1,4 +1,4 @@
-//! Where the addresses in DNS come from, and servers other than Route53.
+//! DNS records with addresses from EC2 instance metadata, and records published by RFC 2136 dynamic updates.
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -16,12 +16,12 @@ use serde_json::Value;
 
 #[test]
 #[ignore = "needs root"]
-fn nodes_are_published_with_what_ec2_says_of_their_addresses() {
+fn publishes_addresses_from_instance_metadata() {
     let mut published = Published::prepare("shop", 2, Service::start());
     let fleet = &mut published.fleet;
     let outside = fleet.outside_address().into();
-    let door = fleet.outside().run(|| InstanceMetadata::door_at(outside));
-    let metadata = InstanceMetadata::open(door);
+    let listener = fleet.outside().run(|| InstanceMetadata::door_at(outside));
+    let metadata = InstanceMetadata::open(listener);
     for number in fleet.numbers() {
         let address = fleet.node(number).address();
         metadata.tell(address, "public-ipv4", &format!("198.51.100.{number}"));
@@ -40,54 +40,54 @@ fn nodes_are_published_with_what_ec2_says_of_their_addresses() {
         fleet.restart(number);
     }
     fleet.wait_formed();
-    let kinds = "addresses: [public, ipv6]";
-    let private = "inside.example.com";
+    let address_kinds = "addresses: [public, ipv6]";
+    let private_name = "inside.example.com";
     published.apply(&format!(
-        "[{{zone: {ZONE}, name: {NAME}, ttl: 5s, {kinds}}}, {{zone: {ZONE}, name: {private}, addresses: [private]}}]"
+        "[{{zone: {ZONE}, name: {NAME}, ttl: 5s, {address_kinds}}}, {{zone: {ZONE}, name: {private_name}, addresses: [private]}}]"
     ));
     wait_values(&published, "A", &["198.51.100.1", "198.51.100.2"]);
     wait_values(&published, "AAAA", &["2001:db8::1"]);
     let (dns, zone) = (&published.service.dns, &published.service.zone);
-    assert_eq!(dns.addresses(zone, private), ["10.9.9.1", "10.9.9.2"]);
+    assert_eq!(dns.addresses(zone, private_name), ["10.9.9.1", "10.9.9.2"]);
 
-    // A public address is another one from one day to the next. It is asked for each minute.
+    // A public address can change. The agent polls for it every minute.
     if is_long() {
         metadata.tell(
             published.fleet.node(2).address(),
             "public-ipv4",
             "198.51.100.77",
         );
-        let begun = std::time::Instant::now();
-        hafleet_tests::while_it_lasts(begun, Duration::from_secs(60), || {});
+        let started = std::time::Instant::now();
+        hafleet_tests::while_it_lasts(started, Duration::from_secs(60), || {});
         wait_values(&published, "A", &["198.51.100.1", "198.51.100.77"]);
     }
 }
 
-/// Waits until the name has exactly `wanted` in its set of type `kind`.
+/// Waits until the name's records of `record_type` have exactly the `expected` values.
 #[track_caller]
-fn wait_values(published: &Published, kind: &str, wanted: &[&str]) {
+fn wait_values(published: &Published, record_type: &str, expected: &[&str]) {
     wait_for("DNS has the addresses from instance metadata", PATIENCE, || {
         let sets = published.sets();
-        let found = sets.iter().filter(|set| set.kind == kind);
-        let mut found: Vec<_> = found.flat_map(|set| set.values.clone()).collect();
-        found.sort();
-        match found == wanted {
+        let matching = sets.iter().filter(|set| set.kind == record_type);
+        let mut values: Vec<_> = matching.flat_map(|set| set.values.clone()).collect();
+        values.sort();
+        match values == expected {
             true => Ok(()),
             false => Err(format!("{sets:#?}")),
         }
     });
 }
 
-/// A fleet that publishes in a name server by dynamic updates.
+/// A fleet that publishes to a Knot name server by RFC 2136 dynamic updates.
 struct Updating {
     fleet: Fleet,
     server: SocketAddr,
-    /// Goes before the network that it is in.
+    /// Must be dropped before the network that it runs in.
     _knot: Knot,
 }
 
 impl Updating {
-    /// One that publishes `name`, with agents as `adjust` makes them.
+    /// Starts a fleet that publishes `name`, with agent settings modified by `adjust`.
     fn start(name: &str, adjust: impl Fn(&mut Settings)) -> Self {
         let mut fleet = Fleet::builder().prepare();
         let outside = fleet.outside_address();
@@ -115,7 +115,7 @@ impl Updating {
         }
     }
 
-    /// All that the zone has, transferred.
+    /// Returns all record sets of the zone, by zone transfer.
     fn records(&self) -> Vec<RecordSet> {
         let server = self.server;
         self.fleet.outside().run(|| {
@@ -130,26 +130,26 @@ impl Updating {
         })
     }
 
-    /// Waits until `name` has the nodes `numbers`, and says who wrote that.
+    /// Waits until `name` resolves to the nodes `numbers`, and returns the ownership record.
     #[track_caller]
     fn wait_published(&self, name: &str, numbers: &[usize]) -> Ownership {
         let address = |number: &usize| self.fleet.node(*number).address().to_string();
-        let wanted: Vec<_> = numbers.iter().map(address).collect();
+        let expected: Vec<_> = numbers.iter().map(address).collect();
         wait_for("the name server has the nodes in service", PATIENCE, || {
             let records = self.records();
-            let of = |name: &str, kind| {
+            let values_of = |name: &str, record_type| {
                 let mut records = records.iter();
-                let set = records.find(|set| set.key.name == name && set.key.record_type == kind);
+                let set = records.find(|set| set.key.name == name && set.key.record_type == record_type);
                 match set.map(|set| &set.data) {
                     Some(RecordData::Values { values, .. }) => values.iter().cloned().collect(),
                     _ => Vec::new(),
                 }
             };
-            let owner = of(&Ownership::record_name(name), RecordType::Txt);
+            let owner = values_of(&Ownership::record_name(name), RecordType::Txt);
             let owner = owner.first().map(|text| text.trim_matches('"').parse());
-            match (of(name, RecordType::A) == wanted, owner) {
+            match (values_of(name, RecordType::A) == expected, owner) {
                 (true, Some(Ok(owner))) => Ok(owner),
-                _ => Err(format!("not {wanted:?}: {records:#?}")),
+                _ => Err(format!("not {expected:?}: {records:#?}")),
             }
         })
     }
@@ -157,17 +157,17 @@ impl Updating {
 
 #[test]
 #[ignore = "needs root"]
-fn names_in_a_name_server_follow_the_nodes_by_dynamic_updates() {
-    let updating = Updating::start(NAME, |_| {});
-    let fleet = &updating.fleet;
-    let first = updating.wait_published(NAME, &[1, 2, 3]);
+fn dynamic_updates_track_the_nodes_in_service() {
+    let fixture = Updating::start(NAME, |_| {});
+    let fleet = &fixture.fleet;
+    let first = fixture.wait_published(NAME, &[1, 2, 3]);
     let (leader, follower) = (fleet.leader(), fleet.follower());
     assert_eq!(first.leader.as_str(), fleet.node(leader).id());
 
     let id = fleet.node(follower).id().to_owned();
     fleet.client().run(&["node", "drain", &id]).expect_code(0);
     let mut others = fleet.but(&[follower]);
-    let second = updating.wait_published(NAME, &others);
+    let second = fixture.wait_published(NAME, &others);
     assert!(second.sequence > first.sequence, "{second} after {first}");
 
     fleet.kill_agent(leader);
@@ -175,7 +175,7 @@ fn names_in_a_name_server_follow_the_nodes_by_dynamic_updates() {
         process.signal(rustix::process::Signal::KILL);
     }
     others.retain(|number| *number != leader);
-    let last = updating.wait_published(NAME, &others);
+    let last = fixture.wait_published(NAME, &others);
     assert!(last.term > second.term, "{last} after {second}");
     assert_ne!(last.leader, second.leader);
     let table = fleet.client_of(follower).run(&["dns"]).expect_code(0);
@@ -184,11 +184,11 @@ fn names_in_a_name_server_follow_the_nodes_by_dynamic_updates() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_load_balancer_has_a_name_below_a_wildcard_that_is_published() {
+fn elb_dns_name_is_under_the_published_wildcard() {
     const WILDCARD: &str = "*.lb.example.com";
-    let updating = Updating::start(WILDCARD, elb::listen);
-    let fleet = &updating.fleet;
-    updating.wait_published(WILDCARD, &[1, 2, 3]);
+    let fixture = Updating::start(WILDCARD, elb::listen);
+    let fleet = &fixture.fleet;
+    fixture.wait_published(WILDCARD, &[1, 2, 3]);
     let Some(python) = python() else { return };
     let mut create = Command::new(python.with_file_name("aws"));
     create.args([

@@ -1,5 +1,5 @@
-//! Whatever befalls the leader, its network or Route53: DNS has the nodes in service, and no write of a superseded leader is
-//! ever applied.
+//! DNS publication under faults of the leader, the network and Route53. DNS converges on the nodes in service, and no
+//! write of a superseded leader is ever applied.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 
 #[test]
 #[ignore = "needs root"]
-fn a_leader_that_stood_still_in_a_write_wakes_and_does_no_harm() {
+fn write_of_a_paused_leader_is_fenced() {
     let published = Published::start("");
     let fleet = &published.fleet;
     let (leader, follower) = (fleet.leader(), fleet.follower());
@@ -22,27 +22,27 @@ fn a_leader_that_stood_still_in_a_write_wakes_and_does_no_harm() {
     published.set(leader, Passage::BatchesHeld);
     published.drain("drain", follower, &others);
     published.wait_under_way(leader);
-    let stopped = Instant::now();
+    let stopped_at = Instant::now();
     fleet.stop(leader);
     published.wait_holder(&others, term);
     published.drain("undrain", follower, &others);
     published.wait_published(&fleet.numbers());
-    while_it_lasts(stopped, lasting(Duration::ZERO, MINUTE), || {});
+    while_it_lasts(stopped_at, lasting(Duration::ZERO, MINUTE), || {});
 
-    // Its write comes when it wakes, and what it does then follows.
+    // The held write reaches Route53 when the old leader resumes, followed by whatever that leader sends next.
     published.set(leader, Passage::Open);
     fleet.go_on(leader);
     published.wait_refused(leader);
     fleet.wait_formed();
     published.drain("drain", follower, &others);
-    let left = fleet.but(&[follower]);
-    published.wait_published(&left);
+    let remaining = fleet.but(&[follower]);
+    published.wait_published(&remaining);
     published.witness().assert_fenced();
 }
 
 #[test]
 #[ignore = "needs root"]
-fn of_two_sides_that_reach_route53_the_majority_publishes() {
+fn majority_publishes_when_both_sides_reach_route53() {
     let published = Published::start("");
     let fleet = &published.fleet;
     let leader = fleet.leader();
@@ -62,7 +62,7 @@ fn of_two_sides_that_reach_route53_the_majority_publishes() {
 
 #[test]
 #[ignore = "needs root"]
-fn partitioned_leader_does_not_take_dns_back_from_its_successor() {
+fn partitioned_leader_does_not_reclaim_dns_from_its_successor() {
     let published = Published::start("");
     let fleet = &published.fleet;
     let rounds = if is_long() { 4 } else { 1 };
@@ -105,7 +105,7 @@ fn partitioned_leader_does_not_take_dns_back_from_its_successor() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_minority_that_alone_reaches_route53_publishes_itself_until_the_others_are_back() {
+fn minority_publishes_itself_when_only_it_reaches_route53() {
     let published = Published::start("");
     let fleet = &published.fleet;
     let leader = fleet.leader();
@@ -127,7 +127,7 @@ fn a_minority_that_alone_reaches_route53_publishes_itself_until_the_others_are_b
 
 #[test]
 #[ignore = "needs root"]
-fn what_changed_while_route53_was_away_is_published_by_who_leads_then() {
+fn new_leader_publishes_changes_after_a_route53_outage() {
     let published = Published::start("");
     let fleet = &published.fleet;
     let leader = fleet.leader();
@@ -136,8 +136,8 @@ fn what_changed_while_route53_was_away_is_published_by_who_leads_then() {
 
     published.service.dns.break_down();
     published.lose(leader);
-    let next = fleet.leader_among(&others);
-    published.wait_held_back(next, "does not answer");
+    let new_leader = fleet.leader_among(&others);
+    published.wait_held_back(new_leader, "does not answer");
     assert_eq!(published.holder().0, term, "nothing could be written");
 
     published.service.dns.mend();
@@ -150,17 +150,17 @@ fn what_changed_while_route53_was_away_is_published_by_who_leads_then() {
 
 #[test]
 #[ignore = "needs root"]
-fn of_two_fleets_of_several_nodes_neither_writes_the_others_name_whoever_leads() {
+fn fleet_never_writes_a_name_that_another_fleet_owns() {
     let service = Service::start();
     let shop = Published::prepare("shop", 2, Arc::clone(&service));
     let mall = Published::prepare("mall", 3, service);
     let records = format!("[{{zone: {ZONE}, name: {NAME}, ttl: 5s}}]");
-    // Both begin at once; which of them is first, the server says.
+    // Both fleets claim the name concurrently, and Route53 decides which one wins.
     std::thread::scope(|scope| {
         scope.spawn(|| shop.apply(&records));
         scope.spawn(|| mall.apply(&records));
     });
-    let (first, second) = wait_for("one of the fleets owns the name", LEASE, || {
+    let (winner, loser) = wait_for("one of the fleets owns the name", LEASE, || {
         let owner = shop.service.dns.ownership(&shop.service.zone, NAME);
         match owner.get("fleet").map(String::as_str) {
             Some("shop") => Ok((&shop, &mall)),
@@ -168,42 +168,42 @@ fn of_two_fleets_of_several_nodes_neither_writes_the_others_name_whoever_leads()
             _ => Err(format!("{owner:?}")),
         }
     });
-    first.wait_published(&first.fleet.numbers());
-    let words = "belongs to the fleet";
-    second.wait_held_back(second.fleet.leader(), words);
+    winner.wait_published(&winner.fleet.numbers());
+    let expected = "belongs to the fleet";
+    loser.wait_held_back(loser.fleet.leader(), expected);
 
-    // The next leader of the other fleet has a higher term than the owner, and is told the same.
-    let leader = second.fleet.leader();
-    second.fleet.kill_agent(leader);
-    let next = second.fleet.leader_among(&second.others(leader));
-    second.wait_held_back(next, words);
-    first.wait_published(&first.fleet.numbers());
-    first.witness().assert_fenced();
+    // The losing fleet's next leader has a higher term than the owner, and is still blocked.
+    let leader = loser.fleet.leader();
+    loser.fleet.kill_agent(leader);
+    let new_leader = loser.fleet.leader_among(&loser.others(leader));
+    loser.wait_held_back(new_leader, expected);
+    winner.wait_published(&winner.fleet.numbers());
+    winner.witness().assert_fenced();
 }
 
-/// How long a machine that is gone may be in DNS (`docs/contributing/benchmarks.md`).
+/// The longest time that a dead node may stay in DNS (`docs/contributing/benchmarks.md`).
 const GONE: Duration = Duration::from_secs(4);
 
 #[test]
 #[ignore = "needs root"]
-fn a_dead_node_leaves_40_names_while_nothing_can_be_added() {
-    // No set with a weight is taken; and nobody outside could check machines with private addresses.
+fn dead_node_is_removed_from_40_names_while_additions_fail() {
+    // Route53 rejects weighted record sets here, and its health checks cannot reach private addresses.
     let service = Service::start_with(&[("STRICT_R53_REFUSE", "Weight")]);
     let published = Published::prepare("shop", 3, service);
     let fleet = &published.fleet;
-    let apply = |more: [&str; 2]| {
+    let apply = |routing: [&str; 2]| {
         let record = |number: usize| {
-            let more = more[number % 2];
-            format!("{{zone: {ZONE}, name: w{number}.{ZONE}, ttl: 5s, routing: {more}}}")
+            let routing = routing[number % 2];
+            format!("{{zone: {ZONE}, name: w{number}.{ZONE}, ttl: 5s, routing: {routing}}}")
         };
         let records: Vec<_> = (0..40).map(record).collect();
         published.apply(&format!("[{}]", records.join(", ")));
     };
-    let wait_sets = |address: &str, expected: usize, limit| {
-        wait_for("the expected number of sets contain the node", limit, || {
+    let wait_sets = |address: &str, expected: usize, timeout| {
+        wait_for("the expected number of sets contain the node", timeout, || {
             let sets = published.service.dns.sets(&published.service.zone);
-            let found = sets.iter().flat_map(|set| &set.values);
-            match found.filter(|value| *value == address).count() {
+            let values = sets.iter().flat_map(|set| &set.values);
+            match values.filter(|value| *value == address).count() {
                 count if count == expected => Ok(()),
                 count => Err(format!("{count} sets have {address}, not {expected}")),
             }
@@ -214,18 +214,18 @@ fn a_dead_node_leaves_40_names_while_nothing_can_be_added() {
     apply(["multivalue"; 2]);
     wait_sets(&address, 40, PATIENCE);
     apply(["weighted", "multivalue, health_check: {port: 80}"]);
-    for words in ["does not take it", "without a health check"] {
-        published.wait_held_back(fleet.leader(), words);
+    for expected in ["does not take it", "without a health check"] {
+        published.wait_held_back(fleet.leader(), expected);
     }
-    let dead = Instant::now();
+    let died_at = Instant::now();
     published.lose(follower);
     wait_sets(&address, 0, GONE);
-    println!("removed from 40 names after {:?}", dead.elapsed());
+    println!("removed from 40 names after {:?}", died_at.elapsed());
     wait_for("`check dns` warns", PATIENCE, || {
-        let checked = fleet.client_of(fleet.leader()).run(&["check", "dns"]);
-        match checked.code {
+        let check = fleet.client_of(fleet.leader()).run(&["check", "dns"]);
+        match check.code {
             Some(1) => Ok(()),
-            _ => Err(checked),
+            _ => Err(check),
         }
     });
     published.witness().assert_fenced();

@@ -1,4 +1,4 @@
-//! Who keeps the names in DNS: a leader that can, in the highest term that anybody knows.
+//! Leadership and DNS: a leader that cannot write to DNS steps down, and terms in the ownership record are respected.
 
 use std::time::Duration;
 
@@ -15,8 +15,8 @@ fn records() -> String {
 
 #[test]
 #[ignore = "needs root"]
-fn a_leader_without_credentials_yields_to_one_that_has_them_and_leads_when_nobody_else_is_left() {
-    // The first of a new fleet leads.
+fn leader_without_credentials_yields_unless_it_is_the_last_node() {
+    // The first node of a new fleet becomes its leader.
     let published = Published::prepare_with("shop", 3, Service::start(), |number, settings| {
         if number == 1 {
             settings.environment.remove("AWS_ACCESS_KEY_ID");
@@ -27,14 +27,14 @@ fn a_leader_without_credentials_yields_to_one_that_has_them_and_leads_when_nobod
     assert_eq!(fleet.leader(), 1);
     published.apply(&records());
     published.wait_published(&[1, 2, 3]);
-    let next = fleet.leader();
-    assert_ne!(next, 1);
-    published.wait_holder(&[next], 0);
+    let new_leader = fleet.leader();
+    assert_ne!(new_leader, 1);
+    published.wait_holder(&[new_leader], 0);
     published.wait_unfit(1, "refuses");
     let table = fleet.client().run(&["nodes"]).expect_code(0);
     assert!(table.stdout.contains("unfit to lead"), "{table}");
 
-    // It is fit again as soon as the fleet has no better one.
+    // Node 1 leads again as soon as no better candidate is left.
     fleet.kill_agent(2);
     fleet.kill_agent(3);
     assert_eq!(fleet.leader_among(&[1]), 1);
@@ -44,26 +44,26 @@ fn a_leader_without_credentials_yields_to_one_that_has_them_and_leads_when_nobod
 
 #[test]
 #[ignore = "needs root"]
-fn a_term_that_only_dns_knows_is_learned_from_it() {
+fn term_is_learned_from_the_ownership_record() {
     let published = Published::start("");
     let fleet = &published.fleet;
     let (leader, follower) = (fleet.leader(), fleet.follower());
     let (dns, zone) = (&published.service.dns, &published.service.zone);
 
-    // A leader that nobody here remembers wrote last: the fleet's stores were lost.
+    // An unknown leader wrote last, as if the fleet's stores had been lost.
     let (term, holder) = published.holder();
-    dns.rewrite_ownership(zone, NAME, |before| {
-        let before = before.replace(&format!("term={term},"), &format!("term={},", term + 40));
-        before.replace(&format!("leader={holder},"), "leader=n9,")
+    dns.rewrite_ownership(zone, NAME, |record| {
+        let record = record.replace(&format!("term={term},"), &format!("term={},", term + 40));
+        record.replace(&format!("leader={holder},"), "leader=n9,")
     });
     published.drain("drain", follower, &[leader]);
     published.wait_holder(&fleet.numbers(), term + 40);
     published.wait_published(&published.others(follower));
 
-    // One that nobody here knows leads in the same term: one of the two has to claim a higher one.
+    // An unknown node claims the current term, so the leader has to start a higher one.
     let (term, holder) = published.holder();
-    dns.rewrite_ownership(zone, NAME, |before| {
-        before.replace(&format!("leader={holder},"), "leader=n9,")
+    dns.rewrite_ownership(zone, NAME, |record| {
+        record.replace(&format!("leader={holder},"), "leader=n9,")
     });
     published.drain("undrain", follower, &fleet.numbers());
     published.wait_holder(&fleet.numbers(), term);
@@ -73,9 +73,9 @@ fn a_term_that_only_dns_knows_is_learned_from_it() {
         leadership.term > term
     }));
 
-    // A fleet of the same name under another authority is another fleet.
-    dns.rewrite_ownership(zone, NAME, |before| {
-        let (rest, _) = before.split_once(",authority=").unwrap_or_default();
+    // A fleet with the same name but another root CA is a different fleet.
+    dns.rewrite_ownership(zone, NAME, |record| {
+        let (rest, _) = record.split_once(",authority=").unwrap_or_default();
         format!("{rest},authority=0123456789abcdef\"")
     });
     published.drain("drain", follower, &fleet.numbers());
@@ -85,8 +85,9 @@ fn a_term_that_only_dns_knows_is_learned_from_it() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_leader_that_alone_does_not_reach_route53_yields_in_the_end() {
-    // It is given half a minute, which nothing scales; the rule itself is tested with the agent.
+fn leader_yields_if_only_it_cannot_reach_route53() {
+    // The leader's 30-second grace period cannot be shortened, so this runs only in `make test-long`. The agent's unit
+    // tests cover the rule itself.
     if lasting(Duration::ZERO, MINUTE).is_zero() {
         return;
     }
@@ -99,7 +100,7 @@ fn a_leader_that_alone_does_not_reach_route53_yields_in_the_end() {
     published.drain("drain", others[0], &others);
     published.wait_holder(&others, term);
     published.wait_unfit(leader, "does not answer");
-    let left = fleet.but(&[others[0]]);
-    published.wait_published(&left);
+    let remaining = fleet.but(&[others[0]]);
+    published.wait_published(&remaining);
     published.witness().assert_fenced();
 }

@@ -1,19 +1,21 @@
-//! Questions to all load balancers: one strict answer, with the exit status and the first line that monitoring expects.
+//! `hafleet check`, `query` and `wait` across all nodes: one strict result, with the exit status and first line that
+//! monitoring systems expect.
 
 use hafleet_tests::backend::Backend;
 use hafleet_tests::fleet::PATIENCE;
 use hafleet_tests::{Finished, Fleet, wait_for};
 use serde_json::Value;
 
-/// A backend `app` whose servers are checked, each called as it answers, with a backup; and `solo`, which nobody checks.
+/// Returns a spec with two backends. `app` has health checks, and its last server is a backup. `solo` has one server
+/// and no checks.
 fn spec(servers: &[Backend]) -> String {
     let mut text = String::from(
         "version: 1\nfrontends:\n  - name: web\n    binds:\n      - { address: node, port: 8080 }\n    default_backend: app\n\
          backends:\n  - name: app\n    health_check: { type: http, path: /, interval: 200ms }\n    servers:\n",
     );
-    let line = |server: &Backend, more: &str| {
+    let line = |server: &Backend, extra_fields: &str| {
         let (address, port) = (server.address().ip(), server.address().port());
-        format!("      - {{ name: s{port}, address: {address}, port: {port}{more} }}\n")
+        format!("      - {{ name: s{port}, address: {address}, port: {port}{extra_fields} }}\n")
     };
     for (number, server) in servers.iter().enumerate() {
         let is_last = number + 1 == servers.len();
@@ -24,7 +26,7 @@ fn spec(servers: &[Backend]) -> String {
     text
 }
 
-/// A fleet of three that serves [`spec`] with five active servers, all of them up.
+/// Starts a three-node fleet that serves [`spec`] with five active servers, all up.
 fn serving() -> (Fleet, Vec<Backend>) {
     let fleet = Fleet::builder().start();
     let servers = fleet.start_servers(8101..8107);
@@ -33,13 +35,13 @@ fn serving() -> (Fleet, Vec<Backend>) {
     (fleet, servers)
 }
 
-fn check(fleet: &Fleet, words: &[&str]) -> Finished {
-    fleet.client_of(2).run(&[&["check"], words].concat())
+fn check(fleet: &Fleet, args: &[&str]) -> Finished {
+    fleet.client_of(2).run(&[&["check"], args].concat())
 }
 
-/// Whether servers of `backend` may restart one at a time, with a share of `min_up` up.
+/// Checks whether the servers of `backend` can restart one at a time while `min_up` of them stay up.
 fn one_at_a_time(fleet: &Fleet, backend: &str, min_up: &str) -> Finished {
-    let words = [
+    let args = [
         "rolling-restart",
         backend,
         "--at-a-time",
@@ -47,14 +49,14 @@ fn one_at_a_time(fleet: &Fleet, backend: &str, min_up: &str) -> Finished {
         "--min-up",
         min_up,
     ];
-    check(fleet, &words)
+    check(fleet, &args)
 }
 
-/// Asks until the exit status is `code`.
+/// Repeats the check until it exits with `code`.
 #[track_caller]
-fn wait_check(fleet: &Fleet, words: &[&str], code: i32) -> Finished {
+fn wait_check(fleet: &Fleet, args: &[&str], code: i32) -> Finished {
     wait_for("the check exits with the expected status", PATIENCE, || {
-        let finished = check(fleet, words);
+        let finished = check(fleet, args);
         if finished.code == Some(code) {
             Ok(finished)
         } else {
@@ -73,62 +75,62 @@ fn first_line(finished: &Finished) -> &str {
 
 #[test]
 #[ignore = "needs root"]
-fn a_fleet_is_asked_and_answers_as_one() {
+fn checks_and_queries_aggregate_all_nodes() {
     let (fleet, mut servers) = serving();
-    let found = check(&fleet, &["rolling-restart", "app", "--at-a-time", "1"]).expect_code(0);
+    let result = check(&fleet, &["rolling-restart", "app", "--at-a-time", "1"]).expect_code(0);
     assert_eq!(
-        first_line(&found),
+        first_line(&result),
         "ROLLING-RESTART OK - 3 load balancers can do restarts of app, 1 at a time with 80% up | least_up=5;;;0;5"
     );
     check(&fleet, &["rolling-restart", "app"]).expect_code(2);
-    let found = one_at_a_time(&fleet, "solo", "0%");
-    assert_eq!(found.code, Some(2), "{found}");
-    let found = check(&fleet, &["up", "solo"]).expect_code(3);
-    assert!(found.stdout.contains("nobody checks 1 server"), "{found}");
-    let found = check(&fleet, &["up", "nobody"]).expect_code(3);
+    let result = one_at_a_time(&fleet, "solo", "0%");
+    assert_eq!(result.code, Some(2), "{result}");
+    let result = check(&fleet, &["up", "solo"]).expect_code(3);
+    assert!(result.stdout.contains("nobody checks 1 server"), "{result}");
+    let result = check(&fleet, &["up", "nobody"]).expect_code(3);
     assert!(
-        found
+        result
             .stdout
             .contains("there is no backend \"nobody\"; there are app, solo"),
-        "{found}"
+        "{result}"
     );
 
-    let found = check(&fleet, &["restart-impact", "s8101"]).expect_code(2);
+    let result = check(&fleet, &["restart-impact", "s8101"]).expect_code(2);
     assert!(
-        found.stdout.contains("restarting s8101 takes down solo"),
-        "{found}"
+        result.stdout.contains("restarting s8101 takes down solo"),
+        "{result}"
     );
     assert!(
-        found.stdout.contains("app: 5 of 5 up before, 4 of 4 after"),
-        "{found}"
+        result.stdout.contains("app: 5 of 5 up before, 4 of 4 after"),
+        "{result}"
     );
     check(&fleet, &["restart-impact", "app/s8101", "s8102"]).expect_code(0);
 
     check(&fleet, &["converged"]).expect_code(0);
-    let found = check(&fleet, &["connections", "--warn", "500", "--crit", "800"]).expect_code(0);
-    assert!(first_line(&found).contains(";500;800;0"), "{found}");
-    let found = check(&fleet, &["certificates"]).expect_code(0);
+    let result = check(&fleet, &["connections", "--warn", "500", "--crit", "800"]).expect_code(0);
+    assert!(first_line(&result).contains(";500;800;0"), "{result}");
+    let result = check(&fleet, &["certificates"]).expect_code(0);
     assert!(
-        found.stdout.contains("none of 3 certificates ends soon"),
-        "{found}"
+        result.stdout.contains("none of 3 certificates ends soon"),
+        "{result}"
     );
-    let found = check(&fleet, &["certificates", "--days", "10000"]).expect_code(1);
+    let result = check(&fleet, &["certificates", "--days", "10000"]).expect_code(1);
     assert!(
-        found.stdout.contains("certificate of node n1 ends in"),
-        "{found}"
+        result.stdout.contains("certificate of node n1 ends in"),
+        "{result}"
     );
 
-    let found = check(&fleet, &["up", "app", "--output", "json"]).expect_code(0);
-    let answer: Value = found.json();
+    let result = check(&fleet, &["up", "app", "--output", "json"]).expect_code(0);
+    let json: Value = result.json();
     assert_eq!(
-        (&answer["standing"], &answer["exit_status"]),
+        (&json["standing"], &json["exit_status"]),
         (&"ok".into(), &0.into()),
-        "{answer}"
+        "{json}"
     );
     assert_eq!(
-        answer["verdicts"].as_array().map(Vec::len),
+        json["verdicts"].as_array().map(Vec::len),
         Some(3),
-        "{answer}"
+        "{json}"
     );
 
     for (expression, value) in [
@@ -148,22 +150,22 @@ fn a_fleet_is_asked_and_answers_as_one() {
             "true",
         ),
     ] {
-        let found = query(&fleet, expression).expect_code(0);
-        assert_eq!(found.stdout.trim_end(), value, "{expression}");
+        let result = query(&fleet, expression).expect_code(0);
+        assert_eq!(result.stdout.trim_end(), value, "{expression}");
     }
-    let found = fleet
+    let result = fleet
         .client()
         .run(&["query", "--exit-code", "up('app') && size(lbs) == 2"]);
     assert_eq!(
-        (found.code, found.stdout.trim_end()),
+        (result.code, result.stdout.trim_end()),
         (Some(2), "false"),
-        "{found}"
+        "{result}"
     );
     query(&fleet, "lbs.all(lb, lb.nothing)").expect_refusal(3, &["column 16", "has no nothing"]);
 
-    // A server that is gone is seen by all, and by the expression.
+    // Both checks and queries report a stopped server.
     drop(servers.remove(1));
-    let found = wait_check(&fleet, &["up", "app"], 1);
+    let result = wait_check(&fleet, &["up", "app"], 1);
     wait_for("all nodes report the server as down", PATIENCE, || {
         let finished = query(
             &fleet,
@@ -176,28 +178,28 @@ fn a_fleet_is_asked_and_answers_as_one() {
         }
     });
     assert!(
-        first_line(&found).starts_with("UP WARNING - app is up, but lacks servers on"),
-        "{found}"
+        first_line(&result).starts_with("UP WARNING - app is up, but lacks servers on"),
+        "{result}"
     );
     check(&fleet, &["rolling-restart", "app", "--at-a-time", "1"]).expect_code(2);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn what_operators_took_out_is_told_apart_from_what_is_down() {
+fn overridden_servers_are_distinguished_from_down_servers() {
     let (fleet, _servers) = serving();
-    let ask = |words: &[&str]| {
+    let server_command = |args: &[&str]| {
         fleet
             .client()
-            .run(&[&["server"], words, &["--wait"]].concat())
+            .run(&[&["server"], args, &["--wait"]].concat())
             .expect_code(0)
     };
-    ask(&["drain", "app/s8101"]);
-    ask(&["maint", "app/s8102"]);
-    let found = check(&fleet, &["up", "app"]).expect_code(0);
+    server_command(&["drain", "app/s8101"]);
+    server_command(&["maint", "app/s8102"]);
+    let result = check(&fleet, &["up", "app"]).expect_code(0);
     assert!(
-        found.stdout.contains("3 of 5 up; s8101 DRAIN, s8102 MAINT"),
-        "{found}"
+        result.stdout.contains("3 of 5 up; s8101 DRAIN, s8102 MAINT"),
+        "{result}"
     );
     one_at_a_time(&fleet, "app", "60%").expect_code(2);
     one_at_a_time(&fleet, "app", "40%").expect_code(0);
@@ -210,29 +212,29 @@ fn what_operators_took_out_is_told_apart_from_what_is_down() {
         states.stdout.lines().collect::<Vec<_>>(),
         ["draining", "maintenance", "up", "up", "up", "up"]
     );
-    // With all active servers out, a backup is what is left.
+    // With all active servers out of service, only the backup is left.
     for server in ["app/s8103", "app/s8104", "app/s8105"] {
-        ask(&["maint", server]);
+        server_command(&["maint", server]);
     }
-    let found = check(&fleet, &["up", "app"]).expect_code(1);
+    let result = check(&fleet, &["up", "app"]).expect_code(1);
     assert!(
-        found.stdout.contains("none of 5 up, and 1 backup serving"),
-        "{found}"
+        result.stdout.contains("none of 5 up, and 1 backup serving"),
+        "{result}"
     );
     one_at_a_time(&fleet, "app", "0%").expect_code(2);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn who_does_not_answer_makes_the_answer_unknown() {
+fn unresponsive_node_makes_the_result_unknown() {
     let fleet = Fleet::builder().start();
-    // Without a spec no node has an HAProxy, so nobody has anything to tell.
-    let found = check(&fleet, &["connections"]).expect_code(3);
+    // Without a spec no node runs HAProxy, so there are no statistics.
+    let result = check(&fleet, &["connections"]).expect_code(3);
     assert!(
-        found
+        result
             .stdout
             .contains("n1: no answer: no HAProxy runs there"),
-        "{found}"
+        "{result}"
     );
     check(&fleet, &["converged"]).expect_code(3);
 
@@ -253,39 +255,39 @@ fn who_does_not_answer_makes_the_answer_unknown() {
     );
     fleet.wait_converged(&revision);
 
-    // An agent that hangs does not answer in time.
+    // A hung agent times out.
     fleet.stop(3);
-    let asked = ["up", "app", "--node-timeout", "500ms"];
-    let found = check(&fleet, &asked).expect_code(3);
+    let check_args = ["up", "app", "--node-timeout", "500ms"];
+    let result = check(&fleet, &check_args).expect_code(3);
     assert!(
-        first_line(&found).contains("1 of 3 load balancers did not answer: n3"),
-        "{found}"
+        first_line(&result).contains("1 of 3 load balancers did not answer: n3"),
+        "{result}"
     );
-    check(&fleet, &[&asked[..], &["--allow-missing", "1"]].concat()).expect_code(0);
+    check(&fleet, &[&check_args[..], &["--allow-missing", "1"]].concat()).expect_code(0);
     fleet.go_on(3);
     wait_check(&fleet, &["up", "app"], 0);
 
-    // One that is dead does not either, and what is a no without it stays one.
+    // A dead agent also makes the result unknown, but a check that fails on the other nodes still fails.
     fleet.kill_agent(3);
     wait_check(&fleet, &["converged"], 3);
     check(&fleet, &["up", "app"]).expect_code(3);
     check(&fleet, &["rolling-restart", "app", "--at-a-time", "5"]).expect_code(2);
     let client = fleet.client_of(1);
-    let found = client.run(&["query", "size(lbs) == 2"]).expect_code(3);
+    let result = client.run(&["query", "size(lbs) == 2"]).expect_code(3);
     assert!(
-        found
+        result
             .stderr
             .contains("unknown: 1 of 3 load balancers did not answer: n3"),
-        "{found}"
+        "{result}"
     );
-    let found = client
+    let result = client
         .run(&["query", "size(lbs)", "--allow-missing", "1"])
         .expect_code(0);
-    assert_eq!(found.stdout.trim_end(), "2");
+    assert_eq!(result.stdout.trim_end(), "2");
     client
         .run(&["wait", "true", "--timeout", "300ms", "--interval", "100ms"])
         .expect_code(3);
-    let patience = [
+    let wait_options = [
         "--timeout",
         "4s",
         "--interval",
@@ -294,60 +296,60 @@ fn who_does_not_answer_makes_the_answer_unknown() {
         "1",
     ];
     client
-        .run(&[&["wait", "!up('app')"], &patience[..]].concat())
+        .run(&[&["wait", "!up('app')"], &wait_options[..]].concat())
         .expect_code(1);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn viewers_may_ask_and_strangers_may_not() {
+fn queries_require_the_viewer_role() {
     let (fleet, _servers) = serving();
     fleet.authority().person("vera", "viewer");
     let viewer = fleet.client_as("vera", &[1]);
     viewer.run(&["check", "up", "app"]).expect_code(0);
     viewer.run(&["query", "connections() >= 0"]).expect_code(0);
-    let mut nobody = fleet.client_of(1);
-    nobody.identity = None;
-    let found = nobody.run(&["check", "up", "app"]).expect_code(3);
+    let mut anonymous = fleet.client_of(1);
+    anonymous.identity = None;
+    let result = anonymous.run(&["check", "up", "app"]).expect_code(3);
     assert!(
-        first_line(&found).starts_with("UP UNKNOWN - no identity"),
-        "{found}"
+        first_line(&result).starts_with("UP UNKNOWN - no identity"),
+        "{result}"
     );
-    // For monitoring systems, a wrong word must not look as if something were down.
+    // A usage error exits with UNKNOWN, so that monitoring systems do not mistake it for an outage.
     fleet.client().run(&["check", "uphill"]).expect_code(3);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn what_a_fleet_lacks_of_safety_is_said_with_what_to_do() {
+fn security_check_reports_problems_with_remedies() {
     let (fleet, _servers) = serving();
     let ids = |finished: &Finished| {
-        let answer: Value = finished.json();
-        let problems = answer["problems"].as_array().cloned().unwrap_or_default();
-        let told = |problem: &Value| (problem["id"].clone(), problem["nodes"].clone());
-        problems.iter().map(told).collect::<Vec<_>>()
+        let json: Value = finished.json();
+        let problems = json["problems"].as_array().cloned().unwrap_or_default();
+        let id_and_nodes = |problem: &Value| (problem["id"].clone(), problem["nodes"].clone());
+        problems.iter().map(id_and_nodes).collect::<Vec<_>>()
     };
-    let ask = || check(&fleet, &["security", "--output", "json"]);
-    let key = "authority-key-here";
-    let before = ids(&ask());
-    assert!(before.iter().all(|(id, _)| id != key), "{before:?}");
-    // A file that is called as the authority's key is all that is looked for.
-    let beside = fleet.node(3).settings().identity.join("ca-key.pem");
-    std::fs::write(&beside, "made for this test").unwrap();
-    let after = ids(&ask());
-    let told = after.iter().find(|(id, _)| id == key);
-    let nodes = told.map(|(_, nodes)| nodes.clone());
+    let check_security = || check(&fleet, &["security", "--output", "json"]);
+    let key_problem_id = "authority-key-here";
+    let before = ids(&check_security());
+    assert!(before.iter().all(|(id, _)| id != key_problem_id), "{before:?}");
+    // The check looks only at the file name of the root CA's key.
+    let ca_key = fleet.node(3).settings().identity.join("ca-key.pem");
+    std::fs::write(&ca_key, "made for this test").unwrap();
+    let after = ids(&check_security());
+    let key_problem = after.iter().find(|(id, _)| id == key_problem_id);
+    let nodes = key_problem.map(|(_, nodes)| nodes.clone());
     assert_eq!(
         nodes,
         Some(serde_json::json!([fleet.node(3).id()])),
         "{after:?}"
     );
-    let words = check(&fleet, &["security"]);
+    let text_output = check(&fleet, &["security"]);
     assert!(
-        first_line(&words).starts_with("SECURITY WARNING - "),
-        "{words}"
+        first_line(&text_output).starts_with("SECURITY WARNING - "),
+        "{text_output}"
     );
-    assert!(words.stdout.contains("agents need ca.pem alone"), "{words}");
+    assert!(text_output.stdout.contains("agents need ca.pem alone"), "{text_output}");
 
     let spec = "version: 1\nbackends: [{name: app, servers: [{name: agent, address: 127.0.0.1, port: 7440}]}]\n";
     let file = fleet.scratch().file("agent.yaml", spec);
@@ -358,10 +360,10 @@ fn what_a_fleet_lacks_of_safety_is_said_with_what_to_do() {
     ]);
     fleet.apply(1, spec);
     wait_for("the exposed agent port is reported", PATIENCE, || {
-        let found = ask();
-        let is_told = ids(&found)
+        let result = check_security();
+        let is_reported = ids(&result)
             .iter()
             .any(|(id, _)| id == "clients-reach-agent");
-        is_told.then_some(()).ok_or(found.to_string())
+        is_reported.then_some(()).ok_or(result.to_string())
     });
 }

@@ -1,4 +1,5 @@
-//! Questions to HAProxies that no agent manages: their page over HTTP, their sockets, and files.
+//! `hafleet check` and `query` against HAProxy without an agent, through its stats page, its stats sockets and saved
+//! CSV files.
 
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -10,7 +11,7 @@ use hafleet_tests::{Finished, Namespace, wait_for};
 
 const PAGE: &str = "http://127.0.0.1:8404/stats";
 
-/// A plain HAProxy in a namespace of its own. It ends when it is dropped.
+/// An unmanaged HAProxy in its own network namespace. Dropping it kills the process.
 struct Plain {
     namespace: Namespace,
     scratch: Scratch,
@@ -50,7 +51,7 @@ impl Plain {
             .stdout(Stdio::null())
             .stderr(Stdio::null());
         let process = namespace.spawn(&mut command);
-        let plain = Self {
+        let haproxy = Self {
             namespace,
             scratch,
             process,
@@ -62,7 +63,7 @@ impl Plain {
             || {
                 let expression =
                     "lbs[0].servers.all(s, s.status == (s.name == 's4' ? 'DOWN' : 'UP'))";
-                let finished = plain.run(&["query", expression, "--stats", &socket]);
+                let finished = haproxy.run(&["query", expression, "--stats", &socket]);
                 if finished.stdout.trim_end() == "true" {
                     Ok(())
                 } else {
@@ -70,25 +71,25 @@ impl Plain {
                 }
             },
         );
-        plain
+        haproxy
     }
 
     fn socket(&self) -> String {
         format!("unix:{}", self.scratch.path().join("stats.sock").display())
     }
 
-    fn run(&self, words: &[&str]) -> Finished {
-        self.run_with(words, |_| {})
+    fn run(&self, args: &[&str]) -> Finished {
+        self.run_with(args, |_| {})
     }
 
-    fn run_with(&self, words: &[&str], adjust: impl FnOnce(&mut Command)) -> Finished {
+    fn run_with(&self, args: &[&str], adjust: impl FnOnce(&mut Command)) -> Finished {
         let client = Client {
             namespace: Some(&self.namespace),
             endpoints: Vec::new(),
             identity: None,
             scratch: &self.scratch,
         };
-        client.run_with(words, |command| {
+        client.run_with(args, |command| {
             for name in [
                 "HAFLEET_STATS",
                 "HAFLEET_STATS_USER",
@@ -101,29 +102,29 @@ impl Plain {
         })
     }
 
-    fn file(&self, words: &str) -> String {
-        self.scratch.file("file", words).display().to_string()
+    fn file(&self, contents: &str) -> String {
+        self.scratch.file("file", contents).display().to_string()
     }
 }
 
 #[test]
 #[ignore = "needs root"]
-fn pages_sockets_and_files_answer_the_same_questions() {
-    let plain = Plain::start();
-    let socket = plain.socket();
-    let saved = plain.namespace.output(Command::new("curl").args([
+fn stats_page_sockets_and_files_give_the_same_results() {
+    let haproxy = Plain::start();
+    let socket = haproxy.socket();
+    let saved = haproxy.namespace.output(Command::new("curl").args([
         "-s",
         "-u",
         "ada:pa55word",
         &format!("{PAGE};csv"),
     ]));
-    let file = plain.file(&saved);
+    let file = haproxy.file(&saved);
     let with_login = PAGE.replace("//", "//ada:pa55word@");
     for stats in [socket.as_str(), "tcp://127.0.0.1:9999", &with_login, &file] {
-        let ask = |words: &[&str]| {
-            plain.run(&[&["check"], words, &["--stats", stats, "--max-age", "1h"]].concat())
+        let check = |args: &[&str]| {
+            haproxy.run(&[&["check"], args, &["--stats", stats, "--max-age", "1h"]].concat())
         };
-        let found = ask(&[
+        let result = check(&[
             "rolling-restart",
             "app",
             "--at-a-time",
@@ -133,25 +134,25 @@ fn pages_sockets_and_files_answer_the_same_questions() {
         ])
         .expect_code(0);
         assert!(
-            found
+            result
                 .stdout
                 .contains("3 of 4 up, 2 during a restart, 2 needed; s4 DOWN"),
-            "{found}"
+            "{result}"
         );
-        assert!(!found.stdout.contains("pa55word"), "{found}");
-        ask(&["rolling-restart", "app"]).expect_code(2);
-        ask(&["rolling-restart", "empty"]).expect_code(2);
-        ask(&["up", "app"]).expect_code(1);
-        ask(&["up", "missing"]).expect_code(3);
-        ask(&["restart-impact", "s1", "s2"]).expect_code(0);
-        ask(&["restart-impact", "s1", "s2", "s3"]).expect_code(2);
-        let found = ask(&["connections", "--crit", "100"]).expect_code(0);
+        assert!(!result.stdout.contains("pa55word"), "{result}");
+        check(&["rolling-restart", "app"]).expect_code(2);
+        check(&["rolling-restart", "empty"]).expect_code(2);
+        check(&["up", "app"]).expect_code(1);
+        check(&["up", "missing"]).expect_code(3);
+        check(&["restart-impact", "s1", "s2"]).expect_code(0);
+        check(&["restart-impact", "s1", "s2", "s3"]).expect_code(2);
+        let result = check(&["connections", "--crit", "100"]).expect_code(0);
         assert!(
-            found.stdout.contains("|") && found.stdout.contains(";;100;0"),
-            "{found}"
+            result.stdout.contains("|") && result.stdout.contains(";;100;0"),
+            "{result}"
         );
-        ask(&["converged"]).expect_code(3);
-        ask(&["certificates"]).expect_code(3);
+        check(&["converged"]).expect_code(3);
+        check(&["certificates"]).expect_code(3);
     }
     let both = [
         "query",
@@ -161,52 +162,52 @@ fn pages_sockets_and_files_answer_the_same_questions() {
         "--stats",
         "two=tcp:127.0.0.1:9999",
     ];
-    assert_eq!(plain.run(&both).expect_code(0).stdout, "one\ntwo\n");
-    let found = plain
+    assert_eq!(haproxy.run(&both).expect_code(0).stdout, "one\ntwo\n");
+    let result = haproxy
         .run(&["query", "lbs[0].info.Pid > 0", "--stats", &socket])
         .expect_code(0);
-    assert_eq!(found.stdout, "true\n");
-    // Only sockets tell of the process itself.
-    plain
+    assert_eq!(result.stdout, "true\n");
+    // Only sockets provide process information.
+    haproxy
         .run(&["query", "lbs[0].info.Pid > 0", "--stats", &with_login])
         .expect_code(3);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn passwords_come_from_the_environment_or_a_file_too() {
-    let plain = Plain::start();
-    let words = ["check", "up", "app", "--stats", PAGE];
-    let found = plain.run(&words).expect_code(3);
+fn reads_credentials_from_the_environment_or_netrc() {
+    let haproxy = Plain::start();
+    let args = ["check", "up", "app", "--stats", PAGE];
+    let result = haproxy.run(&args).expect_code(3);
     assert!(
-        found.stdout.contains("it asks for a user and a password"),
-        "{found}"
+        result.stdout.contains("it asks for a user and a password"),
+        "{result}"
     );
-    let found = plain.run_with(&words, |command| {
+    let result = haproxy.run_with(&args, |command| {
         command
             .env("HAFLEET_STATS_USER", "ada")
             .env("HAFLEET_STATS_PASSWORD", "pa55word");
     });
-    found.expect_code(1);
-    let netrc = plain.file("machine 127.0.0.1 login ada password pa55word\n");
-    let found = plain.run_with(&words, |command| {
+    result.expect_code(1);
+    let netrc = haproxy.file("machine 127.0.0.1 login ada password pa55word\n");
+    let result = haproxy.run_with(&args, |command| {
         command.env("NETRC", netrc);
     });
-    found.expect_code(1);
-    let found = plain.run_with(&["check", "up", "app"], |command| {
+    result.expect_code(1);
+    let result = haproxy.run_with(&["check", "up", "app"], |command| {
         command.env("HAFLEET_STATS", PAGE.replace("//", "//ada:pa55word@"));
     });
-    found.expect_code(1);
+    result.expect_code(1);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn what_cannot_be_read_or_is_too_old_is_not_known() {
-    let plain = Plain::start();
-    let socket = plain.socket();
-    let ask = |stats: &[&str], more: &[&str]| {
+fn unreadable_or_stale_statistics_are_unknown() {
+    let haproxy = Plain::start();
+    let socket = haproxy.socket();
+    let check = |stats: &[&str], extra_args: &[&str]| {
         let stats = stats.iter().flat_map(|stats| ["--stats", stats]);
-        let words: Vec<_> = [
+        let args: Vec<_> = [
             "check",
             "rolling-restart",
             "app",
@@ -217,72 +218,72 @@ fn what_cannot_be_read_or_is_too_old_is_not_known() {
         ]
         .into_iter()
         .chain(stats)
-        .chain(more.iter().copied())
+        .chain(extra_args.iter().copied())
         .collect();
-        plain.run(&words)
+        haproxy.run(&args)
     };
-    let gone = "tcp:127.0.0.1:2";
-    let found = ask(&[&socket, gone], &[]).expect_code(3);
+    let closed_port = "tcp:127.0.0.1:2";
+    let result = check(&[&socket, closed_port], &[]).expect_code(3);
     assert!(
-        found
+        result
             .stdout
             .contains("1 of 2 load balancers did not answer: 127.0.0.1:2"),
-        "{found}"
+        "{result}"
     );
-    ask(&[&socket, gone], &["--allow-missing", "1"]).expect_code(0);
-    ask(&[gone], &["--allow-missing", "1"]).expect_code(3);
+    check(&[&socket, closed_port], &["--allow-missing", "1"]).expect_code(0);
+    check(&[closed_port], &["--allow-missing", "1"]).expect_code(3);
 
-    let page = plain.file("<html>not statistics</html>");
-    let found = ask(&[&page], &[]).expect_code(3);
-    assert!(found.stdout.contains("it does not begin with"), "{found}");
-    let cut = plain.file("# pxname,svname,status,weight,bck,type,\napp,s1,U");
-    let found = ask(&[&cut], &[]).expect_code(3);
-    assert!(found.stdout.contains("it was cut off"), "{found}");
+    let page = haproxy.file("<html>not statistics</html>");
+    let result = check(&[&page], &[]).expect_code(3);
+    assert!(result.stdout.contains("it does not begin with"), "{result}");
+    let truncated = haproxy.file("# pxname,svname,status,weight,bck,type,\napp,s1,U");
+    let result = check(&[&truncated], &[]).expect_code(3);
+    assert!(result.stdout.contains("it was cut off"), "{result}");
 
     let rows: String = (1..=4)
         .map(|number| format!("app,s{number},UP,1,0,2,\n"))
         .collect();
-    let old = plain.file(&format!(
+    let stale = haproxy.file(&format!(
         "# pxname,svname,status,weight,bck,type,\n{rows}app,BACKEND,UP,1,0,1,\n"
     ));
-    ask(&[&old], &["--max-age", "1h"]).expect_code(0);
-    let written = std::time::SystemTime::now() - Duration::from_secs(120);
-    let opened = std::fs::File::options()
+    check(&[&stale], &["--max-age", "1h"]).expect_code(0);
+    let modified_at = std::time::SystemTime::now() - Duration::from_secs(120);
+    let file = std::fs::File::options()
         .write(true)
-        .open(&old)
+        .open(&stale)
         .expect("the file");
-    opened.set_modified(written).expect("an older file");
-    let found = ask(&[&old], &[]).expect_code(3);
+    file.set_modified(modified_at).expect("an older file");
+    let result = check(&[&stale], &[]).expect_code(3);
     assert!(
-        found.stdout.contains("its data is 12") && found.stdout.contains("--max-age is 10 s"),
-        "{found}"
+        result.stdout.contains("its data is 12") && result.stdout.contains("--max-age is 10 s"),
+        "{result}"
     );
-    let bare = ask(&["lb4:8404/stats"], &[]).expect_code(3);
-    assert!(bare.stdout.contains("http://lb4:8404/…"), "{bare}");
-    let wrong = plain
-        .run(&["query", "lbs.all(lb, lb.server)", "--stats", gone])
+    let without_scheme = check(&["lb4:8404/stats"], &[]).expect_code(3);
+    assert!(without_scheme.stdout.contains("http://lb4:8404/…"), "{without_scheme}");
+    let invalid_query = haproxy
+        .run(&["query", "lbs.all(lb, lb.server)", "--stats", closed_port])
         .expect_code(3);
-    wrong.expect_complaint(&["column 16", "did you mean servers?"]);
+    invalid_query.expect_complaint(&["column 16", "did you mean servers?"]);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn pages_over_tls_are_read_when_their_authority_is_named() {
-    let plain = Plain::start();
-    let page = "https://ada:pa55word@localhost:8443/stats";
-    let authority = plain.scratch.path().join("tls").join("chain.pem");
-    let authority = authority.display().to_string();
-    let ask = |page: &str, more: &[&str]| {
-        plain.run(&[&["check", "up", "app", "--stats", page], more].concat())
+fn https_stats_page_requires_a_trusted_ca() {
+    let haproxy = Plain::start();
+    let url = "https://ada:pa55word@localhost:8443/stats";
+    let ca_file = haproxy.scratch.path().join("tls").join("chain.pem");
+    let ca_file = ca_file.display().to_string();
+    let check = |url: &str, extra_args: &[&str]| {
+        haproxy.run(&[&["check", "up", "app", "--stats", url], extra_args].concat())
     };
-    let found = ask(page, &["--stats-ca", &authority]).expect_code(1);
-    assert!(found.stdout.contains("s4 DOWN"), "{found}");
-    // Without the authority, or under another name, nothing is believed and no password is sent.
-    let found = ask(page, &[]).expect_code(3);
-    assert!(found.stdout.contains("no TLS with it"), "{found}");
-    let other = page.replace("localhost", "127.0.0.1");
-    let found = ask(&other, &["--stats-ca", &authority]).expect_code(3);
-    assert!(found.stdout.contains("no TLS with it"), "{found}");
-    let found = ask(page, &["--stats-ca", "/nonexistent/ca.pem"]).expect_code(3);
-    assert!(found.stdout.contains("/nonexistent/ca.pem"), "{found}");
+    let result = check(url, &["--stats-ca", &ca_file]).expect_code(1);
+    assert!(result.stdout.contains("s4 DOWN"), "{result}");
+    // Without the CA, or with another host name, verification fails and no password is sent.
+    let result = check(url, &[]).expect_code(3);
+    assert!(result.stdout.contains("no TLS with it"), "{result}");
+    let other_host = url.replace("localhost", "127.0.0.1");
+    let result = check(&other_host, &["--stats-ca", &ca_file]).expect_code(3);
+    assert!(result.stdout.contains("no TLS with it"), "{result}");
+    let result = check(url, &["--stats-ca", "/nonexistent/ca.pem"]).expect_code(3);
+    assert!(result.stdout.contains("/nonexistent/ca.pem"), "{result}");
 }

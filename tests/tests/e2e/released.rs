@@ -1,4 +1,5 @@
-//! What earlier releases offered and stored keeps working. `docs/contributing/tests.md` says what to do when it does not.
+//! Backward compatibility with the interfaces and stored data of earlier releases. `docs/contributing/tests.md`
+//! explains what to do when a test here fails.
 
 use std::process::Command;
 use std::time::Duration;
@@ -10,62 +11,62 @@ use hafleet_tests::released::fleet::{ARCHIVE, OldFleet};
 use hafleet_tests::released::{Release, command_line, protocol, schema};
 use hafleet_tests::{wait_for, wait_until};
 
-/// How long a fleet may take until its answer is what it was.
+/// The time that an upgraded fleet may take to reproduce a recorded response.
 const SETTLING: Duration = Duration::from_secs(20);
 
 #[test]
-fn every_message_field_and_call_is_what_it_was() {
-    let today = protocol::offered();
+fn protocol_is_backward_compatible() {
+    let current = protocol::offered();
     for release in Release::all() {
         let released = release.lines("protocol.txt");
-        let gone: Vec<_> = released.difference(&today).collect();
-        assert_eq!(gone, Vec::<&String>::new(), "removed since {}", release.name());
+        let removed: Vec<_> = released.difference(&current).collect();
+        assert_eq!(removed, Vec::<&String>::new(), "removed since {}", release.name());
     }
 }
 
 #[test]
-fn every_property_of_a_spec_takes_what_it_took() {
-    let today = schema::offered(&Spec::json_schema());
+fn spec_schema_is_backward_compatible() {
+    let current = schema::offered(&Spec::json_schema());
     for release in Release::all() {
         let released = release.lines("spec.txt");
-        let broken = schema::broken(&released, &today);
+        let broken = schema::broken(&released, &current);
         assert_eq!(broken, Vec::<&String>::new(), "since {}", release.name());
     }
 }
 
-/// `make keep-release` writes these lines, and finds an example for each argument by then.
+/// `make keep-release` records these command lines, and needs a valid example for every argument.
 #[test]
-fn every_command_line_that_would_be_kept_is_taken() {
+fn command_lines_to_be_recorded_all_parse() {
     let lines = command_line::offered(&hafleet());
-    let refused = lines.iter().filter(|line| {
-        let words = line.split(' ').take_while(|word| *word != "--");
-        let said = Command::new(hafleet()).args(words).arg("--help").output();
-        !said.expect("the program starts").status.success()
+    let rejected = lines.iter().filter(|line| {
+        let args = line.split(' ').take_while(|arg| *arg != "--");
+        let output = Command::new(hafleet()).args(args).arg("--help").output();
+        !output.expect("the program starts").status.success()
     });
-    assert_eq!(refused.collect::<Vec<_>>(), Vec::<&String>::new());
+    assert_eq!(rejected.collect::<Vec<_>>(), Vec::<&String>::new());
 }
 
 /// Waits until `fleet` responds as `release` did.
 fn expect_recorded_answers(fleet: &OldFleet, release: &Release) {
-    let lack = |released: &Answer, likeness| {
-        let today = fleet.ask(&released.command);
-        let mut lack = lacks(&today.answer, &released.answer, likeness);
-        if today.exit_status != released.exit_status {
-            let (today, released) = (today.exit_status, released.exit_status);
-            lack.push(format!("the exit status is {today}, but was {released}"));
+    let differences_from = |released: &Answer, likeness| {
+        let current = fleet.ask(&released.command);
+        let mut differences = lacks(&current.answer, &released.answer, likeness);
+        if current.exit_status != released.exit_status {
+            let (current, released) = (current.exit_status, released.exit_status);
+            differences.push(format!("the exit status is {current}, but was {released}"));
         }
-        lack
+        differences
     };
     for (file, likeness) in [
         ("stored.json", Likeness::Values),
         ("answers.json", Likeness::Form),
     ] {
-        for answer in release.json::<Vec<Answer>>(file) {
-            let what = format!("{}: {}", release.name(), answer.command.join(" "));
-            // Nodes hear from each other how they are.
-            wait_for(&what, SETTLING, || match lack(&answer, likeness) {
+        for recorded in release.json::<Vec<Answer>>(file) {
+            let description = format!("{}: {}", release.name(), recorded.command.join(" "));
+            // Node states take a moment to spread by gossip.
+            wait_for(&description, SETTLING, || match differences_from(&recorded, likeness) {
                 none if none.is_empty() => Ok(()),
-                lack => Err(lack.join("\n")),
+                differences => Err(differences.join("\n")),
             });
         }
     }
@@ -73,20 +74,20 @@ fn expect_recorded_answers(fleet: &OldFleet, release: &Release) {
 
 #[test]
 #[ignore = "needs root"]
-fn a_fleet_of_each_release_goes_on_with_all_that_it_had() {
+fn stored_state_of_each_release_survives_an_upgrade() {
     for release in Release::all() {
         let fleet = OldFleet::start(&release, release.last_write());
         expect_recorded_answers(&fleet, &release);
-        let opened = fleet.directory().join("lb1/data/haproxy/certificates/www");
-        wait_until("the certificate is decrypted", SETTLING, || opened.is_file());
+        let certificate = fleet.directory().join("lb1/data/haproxy/certificates/www");
+        wait_until("the certificate is decrypted", SETTLING, || certificate.is_file());
         for exchange in release.json::<Vec<Exchange>>("lb-agent.json") {
-            let what = format!("{}: {} {}", release.name(), exchange.method, exchange.path);
-            wait_for(&what, SETTLING, || {
-                let today = fleet.send(&exchange);
-                let lack = lacks(&today.answer, &exchange.answer, exchange.likeness());
-                match today.status == exchange.status && lack.is_empty() {
+            let description = format!("{}: {} {}", release.name(), exchange.method, exchange.path);
+            wait_for(&description, SETTLING, || {
+                let current = fleet.send(&exchange);
+                let differences = lacks(&current.answer, &exchange.answer, exchange.likeness());
+                match current.status == exchange.status && differences.is_empty() {
                     true => Ok(()),
-                    false => Err(format!("{today:?} lacks {lack:?} of {exchange:?}")),
+                    false => Err(format!("{current:?} lacks {differences:?} of {exchange:?}")),
                 }
             });
         }

@@ -1,4 +1,5 @@
-//! Load balancers try a spec while agents die and machines are cut off: once each, and twenty times by `make test-rollouts`.
+//! Canaries under agent crashes and network partitions. Each scenario runs once, or twenty times in `make
+//! test-rollouts`.
 
 use std::time::{Duration, Instant};
 
@@ -20,25 +21,25 @@ fn load(fleet: &Fleet, numbers: &[usize]) -> Load {
     Load::start(fleet.outside(), Plan { targets, rate: 100 })
 }
 
-/// The marker that node `number` answers with.
+/// Returns the marker in the response of node `number`.
 fn marker(fleet: &Fleet, number: usize) -> String {
-    let answer = fleet.ask(number);
-    let answer = answer.unwrap_or_else(|fault| panic!("node {number} does not respond: {fault:?}"));
-    answer.header(MARKER).unwrap_or_default().to_owned()
+    let response = fleet.ask(number);
+    let response = response.unwrap_or_else(|error| panic!("node {number} does not respond: {error:?}"));
+    response.header(MARKER).unwrap_or_default().to_owned()
 }
 
-/// Has node `canary` try a spec with `marker`, whoever leads meanwhile.
-fn try_on(fleet: &Fleet, canary: usize, marker: &str, more: &[&str]) {
+/// Starts a canary with `marker` on node `canary`, retrying across leader changes.
+fn try_on(fleet: &Fleet, canary: usize, marker: &str, extra_args: &[&str]) {
     let (id, spec) = (fleet.node(canary).id().to_owned(), fleet.spec(marker));
-    let words = [&["--nodes", &id], more].concat();
+    let args = [&["--nodes", &id], extra_args].concat();
     wait_for("the canary starts", PATIENCE, || {
-        let tried = fleet.client().apply(&spec, &words);
-        (tried.code == Some(0)).then_some(()).ok_or(tried)
+        let applied = fleet.client().apply(&spec, &args);
+        (applied.code == Some(0)).then_some(()).ok_or(applied)
     });
     fleet.wait_served_by(&[canary], marker);
 }
 
-/// Node `old` does not lead any more.
+/// Forces an election if node `old` is the leader.
 fn follow(fleet: &Fleet, old: usize) {
     if fleet.leader() != old {
         return;
@@ -49,10 +50,10 @@ fn follow(fleet: &Fleet, old: usize) {
     fleet.wait_formed();
 }
 
-/// The last of four agents is of the version that `HAFLEET_PREVIOUS` names, if there is one: it knows no trials.
+/// The fourth agent runs the version in `HAFLEET_PREVIOUS`, if that is set, which does not support canaries.
 #[test]
 #[ignore = "needs root"]
-fn a_trial_costs_nobody_a_request_whatever_dies() {
+fn canary_loses_no_requests_under_crashes_and_partitions() {
     let previous = previous_hafleet();
     let old = 4;
     let fleet = Fleet::builder().nodes(4).settings(move |settings| {
@@ -67,41 +68,41 @@ fn a_trial_costs_nobody_a_request_whatever_dies() {
     let load = load(&fleet, &fleet.numbers());
     let mut base = "base".to_owned();
     for round in 0..rounds() {
-        let tried = format!("tried-{round}");
+        let candidate = format!("tried-{round}");
         let leader = fleet.leader();
         let canary = fleet.but(&[leader, old])[0];
         let others = fleet.but(&[canary]);
-        let stays = |length| {
-            while_it_lasts(Instant::now(), length, || {
+        let assert_stable_for = |duration| {
+            while_it_lasts(Instant::now(), duration, || {
                 for other in &others {
                     assert_eq!(marker(&fleet, *other), base, "node {other}, round {round}");
                 }
-                let runs = marker(&fleet, canary);
-                assert!(runs == tried || runs == base, "{runs}, round {round}");
+                let served = marker(&fleet, canary);
+                assert!(served == candidate || served == base, "{served}, round {round}");
             });
         };
-        try_on(&fleet, canary, &tried, &[]);
+        try_on(&fleet, canary, &candidate, &[]);
 
         fleet.kill_agent(leader);
-        let next = fleet.leader_among(&fleet.but(&[leader]));
-        stays(Duration::from_secs(1));
+        let new_leader = fleet.leader_among(&fleet.but(&[leader]));
+        assert_stable_for(Duration::from_secs(1));
         assert_eq!(
             marker(&fleet, canary),
-            tried,
-            "n{next} leads, round {round}"
+            candidate,
+            "n{new_leader} leads, round {round}"
         );
         fleet.restart(leader);
 
         fleet.cut(canary);
         fleet.restart(canary);
-        stays(Duration::from_secs(2));
+        assert_stable_for(Duration::from_secs(2));
         fleet.heal(canary);
         fleet.wait_formed();
         follow(&fleet, old);
-        stays(Duration::from_secs(1));
-        assert_eq!(marker(&fleet, canary), tried, "round {round}");
+        assert_stable_for(Duration::from_secs(1));
+        assert_eq!(marker(&fleet, canary), candidate, "round {round}");
 
-        // Another person's spec takes the place of both, and nothing of it is lost.
+        // Another user's spec replaces both the spec and the candidate, and is not lost as a conflict.
         let next = format!("next-{round}");
         let bob = fleet.client_as("bob", &fleet.numbers());
         let applied = bob.apply(&fleet.spec(&next), &["--wait", "60s"]);
@@ -120,24 +121,24 @@ fn a_trial_costs_nobody_a_request_whatever_dies() {
     assert_eq!(history.conflicts, Vec::new());
 }
 
-/// Nothing can be written without the canary, so that its own clock alone ends the trial.
+/// There is no quorum without the canary node, so only its own clock can end the canary.
 #[test]
 #[ignore = "needs root"]
-fn a_fleet_of_two_goes_on_when_its_canary_dies() {
+fn two_node_fleet_survives_losing_its_canary() {
     let fleet = Fleet::builder().nodes(2).start();
     fleet.apply_everywhere(1, &fleet.spec("base"));
     for round in 0..rounds() {
         let leader = fleet.leader();
         let canary = fleet.but(&[leader])[0];
         let load = load(&fleet, &[leader]);
-        let tried = format!("tried-{round}");
-        let begun = Instant::now();
-        try_on(&fleet, canary, &tried, &["--for", "8s"]);
+        let candidate = format!("tried-{round}");
+        let started = Instant::now();
+        try_on(&fleet, canary, &candidate, &["--for", "8s"]);
         match round % 2 {
             0 => fleet.cut_off(canary),
             _ => fleet.kill_agent(canary),
         }
-        while_it_lasts(begun, Duration::from_secs(10), || {
+        while_it_lasts(started, Duration::from_secs(10), || {
             fleet.assert_serves(leader, "base");
         });
         match round % 2 {

@@ -1,4 +1,4 @@
-//! A spec that one load balancer tries: the others do not notice it, and it goes back whatever happens.
+//! Canaries: a candidate spec runs on selected nodes without affecting the others, and is rolled back reliably.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -10,11 +10,11 @@ use hafleet_tests::load::{Load, Plan};
 use hafleet_tests::spec::{MARKER, marked};
 use hafleet_tests::{Fleet, wait_for};
 
-/// A fleet of three that serves `first`, one of its nodes that does not lead, and the others.
+/// Starts a three-node fleet that serves `first`. Returns it with a follower to use as the canary, and the other nodes.
 fn serving() -> (Fleet, usize, Vec<usize>) {
     let fleet = Fleet::builder().settings(|settings| {
-        let part = "[http]\nlisten = \"127.0.0.1:7443\"\n";
-        settings.parts.push(part.to_owned());
+        let section = "[http]\nlisten = \"127.0.0.1:7443\"\n";
+        settings.parts.push(section.to_owned());
     });
     let fleet = fleet.start();
     fleet.apply_everywhere(1, &fleet.spec("first"));
@@ -30,7 +30,7 @@ fn load(fleet: &Fleet, numbers: &[usize]) -> Load {
     Load::start(fleet.outside(), Plan { targets, rate: 100 })
 }
 
-/// Node `number` serves the spec with `marker`, and no other soon after.
+/// Asserts that node `number` serves the spec with `marker` for two seconds.
 fn stays(fleet: &Fleet, number: usize, marker: &str) {
     while_it_lasts(Instant::now(), Duration::from_secs(2), || {
         fleet.assert_serves(number, marker);
@@ -38,39 +38,39 @@ fn stays(fleet: &Fleet, number: usize, marker: &str) {
 }
 
 fn rollout(fleet: &Fleet) -> v1::GetRolloutResponse {
-    let words = ["rollout", "--output", "json"];
-    fleet.client().run(&words).expect_code(0).json()
+    let args = ["rollout", "--output", "json"];
+    fleet.client().run(&args).expect_code(0).json()
 }
 
 #[test]
 #[ignore = "needs root"]
-fn one_node_tries_a_spec_and_the_others_get_it_when_it_is_promoted() {
+fn candidate_runs_on_the_canary_until_promoted() {
     let (fleet, canary, others) = serving();
     let id = fleet.node(canary).id().to_owned();
     let load = load(&fleet, &others);
 
-    // No server answers there, which only its clients notice.
+    // No server listens on this port, which affects only the canary's clients.
     let bad = marked("bad", &[(fleet.outside_address(), 9).into()]);
-    let tried = fleet.client().apply(&bad, &["--nodes", &id, "-m", "a try"]);
-    let tried = tried.expect_code(0);
-    assert!(tried.stdout.contains(&id), "{tried}");
+    let applied = fleet.client().apply(&bad, &["--nodes", &id, "-m", "a try"]);
+    let applied = applied.expect_code(0);
+    assert!(applied.stdout.contains(&id), "{applied}");
     assert!(fleet.ask(canary).is_err());
     for other in &others {
         fleet.assert_serves(*other, "first");
     }
 
-    // All who ask are told.
-    let shown = rollout(&fleet);
-    let shown = shown.rollout.expect("a spec is being tried");
-    assert_eq!(shown.nodes[0].node_id, id);
-    assert_eq!(shown.nodes[0].state(), v1::rollout_node::State::Running);
-    for (command, words) in [
+    // Every status command shows the canary.
+    let response = rollout(&fleet);
+    let active = response.rollout.expect("a spec is being tried");
+    assert_eq!(active.nodes[0].node_id, id);
+    assert_eq!(active.nodes[0].state(), v1::rollout_node::State::Running);
+    for (command, expected) in [
         ("status", "tries another spec"),
         ("rollout", "runs it"),
         ("nodes", "a trial"),
     ] {
-        let said = fleet.client().run(&[command]).expect_code(0);
-        assert!(said.stdout.contains(words), "{said}");
+        let output = fleet.client().run(&[command]).expect_code(0);
+        assert!(output.stdout.contains(expected), "{output}");
     }
     let converged = fleet.client().run(&["check", "converged"]);
     let converged = converged.expect_code(1);
@@ -92,54 +92,54 @@ fn one_node_tries_a_spec_and_the_others_get_it_when_it_is_promoted() {
         .apply(&good, &["--nodes", &id])
         .expect_code(0);
     fleet.assert_serves(canary, "second");
-    let promoted = ["rollout", "promote", "--wait", "30s"];
-    fleet.client().run(&promoted).expect_code(0);
+    let promote = ["rollout", "promote", "--wait", "30s"];
+    fleet.client().run(&promote).expect_code(0);
     fleet.wait_served("second");
     let outcome = load.stop();
     assert_eq!(outcome.failed(), 0, "{outcome}");
-    // There is nothing to do any more.
-    fleet.client().run(&promoted).expect_code(3);
+    // There is no rollout left to promote or abort.
+    fleet.client().run(&promote).expect_code(3);
     fleet.client().run(&["rollout", "abort"]).expect_code(3);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_spec_that_does_harm_is_taken_back_and_no_other_node_notices() {
+fn regression_is_rolled_back_without_affecting_other_nodes() {
     let (fleet, canary, others) = serving();
     let id = fleet.node(canary).id().to_owned();
-    let elsewhere = load(&fleet, &others);
-    let there = load(&fleet, &[canary]);
+    let baseline_load = load(&fleet, &others);
+    let canary_load = load(&fleet, &[canary]);
 
     let good = fleet.spec("second");
-    let words = ["--nodes", &id, "--wait", "10s"];
-    fleet.client().apply(&good, &words).expect_code(0);
+    let args = ["--nodes", &id, "--wait", "10s"];
+    fleet.client().apply(&good, &args).expect_code(0);
     fleet.assert_serves(canary, "second");
-    let compared = rollout(&fleet).comparison.unwrap_or_default();
-    let traffic = |of: Option<v1::RolloutTraffic>| of.unwrap_or_default();
-    let (tried, rest) = (traffic(compared.nodes), traffic(compared.others));
-    assert!(tried.requests > 100 && rest.requests > 100, "{compared:?}");
-    assert_eq!((tried.errors, rest.errors), (0, 0));
-    let outcome = there.stop();
+    let comparison = rollout(&fleet).comparison.unwrap_or_default();
+    let traffic = |traffic: Option<v1::RolloutTraffic>| traffic.unwrap_or_default();
+    let (canary_traffic, baseline_traffic) = (traffic(comparison.nodes), traffic(comparison.others));
+    assert!(canary_traffic.requests > 100 && baseline_traffic.requests > 100, "{comparison:?}");
+    assert_eq!((canary_traffic.errors, baseline_traffic.errors), (0, 0));
+    let outcome = canary_load.stop();
     assert_eq!(outcome.failed(), 0, "{outcome}");
 
-    let there = load(&fleet, &[canary]);
+    let canary_load = load(&fleet, &[canary]);
     let bad = marked("bad", &[(fleet.outside_address(), 9).into()]);
-    let words = ["--nodes", &id, "--wait", "60s"];
-    let tried = fleet.client().apply(&bad, &words).expect_code(1);
-    assert!(tried.stderr.contains("rolled back: "), "{tried}");
-    assert!(tried.stderr.contains(&id), "{tried}");
+    let args = ["--nodes", &id, "--wait", "60s"];
+    let applied = fleet.client().apply(&bad, &args).expect_code(1);
+    assert!(applied.stderr.contains("rolled back: "), "{applied}");
+    assert!(applied.stderr.contains(&id), "{applied}");
     fleet.assert_serves(canary, "first");
-    let outcome = there.stop();
+    let outcome = canary_load.stop();
     // The first attempt and the retry each last a few seconds.
     assert!(outcome.failed() < 2_000, "{outcome}");
-    let outcome = elsewhere.stop();
+    let outcome = baseline_load.stop();
     assert_eq!(outcome.failed(), 0, "{outcome}");
     let status = fleet.client().run(&["status"]);
     assert!(status.stdout.contains("was rolled back"), "{status}");
     assert!(rollout(&fleet).taken_back.unwrap_or_default().harmful);
     let history = fleet.client().run(&["spec", "history"]).expect_code(0);
-    let words = format!("rolled back on {id}: ");
-    assert!(history.stdout.contains(&words), "{history}");
+    let expected = format!("rolled back on {id}: ");
+    assert!(history.stdout.contains(&expected), "{history}");
     let mut curl = Command::new("curl");
     curl.args(["-sS", "http://127.0.0.1:7443/metrics?scope="]);
     let metrics = fleet.node(fleet.leader()).namespace().output(&mut curl);
@@ -152,29 +152,29 @@ fn a_spec_that_does_harm_is_taken_back_and_no_other_node_notices() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_canary_goes_back_by_itself_though_it_is_cut_off_and_the_leader_is_gone() {
+fn canary_expires_while_partitioned_and_without_a_leader() {
     let (fleet, canary, others) = serving();
     let id = fleet.node(canary).id().to_owned();
-    let words = ["--nodes", &id, "--for", "15s"];
+    let args = ["--nodes", &id, "--for", "15s"];
     let spec = fleet.spec("second");
-    fleet.client().apply(&spec, &words).expect_code(0);
+    fleet.client().apply(&spec, &args).expect_code(0);
     fleet.assert_serves(canary, "second");
     fleet.cut(canary);
     let leader = fleet.leader_among(&others);
     fleet.kill_agent(leader);
     wait_for("the canary expires", PATIENCE, || {
         match fleet.ask(canary) {
-            Ok(answer) if answer.header(MARKER) == Some("first") => Ok(()),
-            answer => Err(format!("{answer:?}")),
+            Ok(response) if response.header(MARKER) == Some("first") => Ok(()),
+            response => Err(format!("{response:?}")),
         }
     });
     fleet.heal(canary);
     fleet.restart(leader);
     fleet.wait_formed();
-    // The next leader takes it out of the overrides.
+    // The next leader removes the canary from the overrides.
     wait_for("the expiry is recorded", PATIENCE, || {
-        let answer = rollout(&fleet);
-        match answer.taken_back {
+        let response = rollout(&fleet);
+        match response.taken_back {
             Some(last) if last.reason == "its time was over" => Ok(()),
             last => Err(format!("{last:?}")),
         }
@@ -184,15 +184,15 @@ fn a_canary_goes_back_by_itself_though_it_is_cut_off_and_the_leader_is_gone() {
 
 #[test]
 #[ignore = "needs root"]
-fn another_spec_ends_a_trial_for_good_and_says_whose_it_was() {
+fn new_spec_ends_the_canary_permanently_and_names_its_author() {
     let (fleet, canary, _) = serving();
     let id = fleet.node(canary).id().to_owned();
     let first = fleet.spec("first");
     let second = fleet.spec("second");
-    let tried = fleet.client().apply(&second, &["--canary"]);
-    let tried = tried.expect_code(0);
+    let applied = fleet.client().apply(&second, &["--canary"]);
+    let applied = applied.expect_code(0);
     let node = rollout(&fleet).rollout.unwrap_or_default().nodes[0].clone();
-    assert_ne!(node.node_id, fleet.node(fleet.leader()).id(), "{tried}");
+    assert_ne!(node.node_id, fleet.node(fleet.leader()).id(), "{applied}");
 
     fleet
         .client()
@@ -206,7 +206,7 @@ fn another_spec_ends_a_trial_for_good_and_says_whose_it_was() {
         "{applied}"
     );
     fleet.wait_served("third");
-    // Beside the first spec it does not begin again.
+    // Restoring the first spec does not restart the canary.
     fleet
         .client()
         .apply(&first, &["--wait", "30s"])
@@ -215,7 +215,7 @@ fn another_spec_ends_a_trial_for_good_and_says_whose_it_was() {
     stays(&fleet, canary, "first");
     assert_eq!(rollout(&fleet).rollout, None);
 
-    // What HAProxy does not take is refused before any node tries it.
+    // A spec that HAProxy rejects never reaches a canary.
     let broken = fleet.spec("first\n      - nonsense");
     fleet.client().apply(&broken, &["--canary"]).expect_code(2);
     fleet.client().apply(&first, &["--canary"]).expect_code(2);
@@ -227,7 +227,7 @@ fn another_spec_ends_a_trial_for_good_and_says_whose_it_was() {
 
 #[test]
 #[ignore = "needs root"]
-fn edits_reach_both_specs_and_end_a_trial_that_cannot_have_them() {
+fn edits_apply_to_the_candidate_or_end_the_canary() {
     let (fleet, canary, others) = serving();
     let id = fleet.node(canary).id().to_owned();
     let servers = fleet.start_servers(8101..=8104);
@@ -241,7 +241,7 @@ fn edits_reach_both_specs_and_end_a_trial_that_cannot_have_them() {
     let nodes = ["--nodes", &id];
     fleet.client().apply(&second, &nodes).expect_code(0);
     fleet.assert_serves(canary, "second");
-    let process = fleet.node(canary).haproxy().pid;
+    let pid = fleet.node(canary).haproxy().pid;
     std::thread::scope(|scope| {
         for (number, server) in servers.iter().enumerate().skip(1) {
             let (path, address) = (format!("app/n{number}"), server.address().to_string());
@@ -254,9 +254,9 @@ fn edits_reach_both_specs_and_end_a_trial_that_cannot_have_them() {
     });
     fleet.wait_served_from(&fleet.numbers(), &servers);
     fleet.assert_serves(canary, "second");
-    assert_eq!(fleet.node(canary).haproxy().pid, process, "the canary was reloaded");
+    assert_eq!(fleet.node(canary).haproxy().pid, pid, "the canary was reloaded");
 
-    // Only the trial uses the file.
+    // Only the candidate uses this file.
     let map = fleet.scratch().file("marker.map", "site third\n");
     let map = map.to_str().expect("a path of plain characters");
     let put = ["file", "put", "marker.map", map];

@@ -1,4 +1,4 @@
-//! What HAProxy and templates may do while they read a spec: on this machine alone, and before a fleet.
+//! The sandbox in which HAProxy checks specs and templates are expanded, both in local commands and in an agent.
 
 use std::fs;
 use std::net::{Ipv4Addr, UdpSocket};
@@ -18,15 +18,15 @@ use hafleet_tests::machine::hafleet;
 use hafleet_tests::namespace::Namespace;
 use hafleet_tests::scratch::Scratch;
 
-/// Runs `hafleet` on this machine, without a fleet, as a service that systemd hears of.
-fn here(scratch: &Scratch, words: &[&str]) -> Finished {
+/// Runs `hafleet` locally without a fleet, with `NOTIFY_SOCKET` set as for a systemd service.
+fn here(scratch: &Scratch, args: &[&str]) -> Finished {
     let client = Client {
         namespace: None,
         endpoints: Vec::new(),
         identity: None,
         scratch,
     };
-    client.run_with(words, |command| {
+    client.run_with(args, |command| {
         command.envs([("GREETING", "hello"), ("NOTIFY_SOCKET", "/nowhere")]);
     })
 }
@@ -35,13 +35,13 @@ fn plain(path: &Path) -> &str {
     path.to_str().expect("a path of plain characters")
 }
 
-/// Checks `spec` with the HAProxy of this machine.
+/// Checks `spec` with the local HAProxy.
 fn check(scratch: &Scratch, spec: &str) -> Finished {
     let file = scratch.file("spec.yaml", spec);
     here(scratch, &["spec", "check", plain(&file)])
 }
 
-/// Lua that tries what a check has no business with, and tells in an error what it could do.
+/// Returns a Lua script that attempts file, process and environment access, and reports the results in an error.
 fn curious(directory: &Path) -> String {
     let attempts = [
         ("make", "io.open(dir .. '/marker', 'w')"),
@@ -65,27 +65,27 @@ fn curious(directory: &Path) -> String {
 }
 
 #[test]
-fn code_in_a_check_sees_what_haproxy_will_and_does_nothing() {
+fn lua_in_a_check_can_read_but_has_no_side_effects() {
     let scratch = Scratch::new();
-    let there = scratch.path().join("there");
-    fs::write(&there, "as it was").expect("a file");
+    let existing_file = scratch.path().join("there");
+    fs::write(&existing_file, "as it was").expect("a file");
     let script = scratch.file("curious.lua", &curious(scratch.path()));
     let spec = format!(
         "version: 1\nglobal: {{raw: ['lua-load {}']}}\n",
         script.display()
     );
     let finished = check(&scratch, &spec).expect_code(2);
-    let told = "make=false append=false remove=false rename=false start=false run=false read=true variable=true notify=false";
-    finished.expect_complaint(&["global.raw[0]", told]);
+    let expected = "make=false append=false remove=false rename=false start=false run=false read=true variable=true notify=false";
+    finished.expect_complaint(&["global.raw[0]", expected]);
     assert!(!scratch.path().join("marker").exists());
     assert_eq!(
-        fs::read_to_string(&there).expect("it is there"),
+        fs::read_to_string(&existing_file).expect("it is there"),
         "as it was"
     );
 }
 
 #[test]
-fn this_machine_has_all_layers() {
+fn all_sandbox_layers_are_available() {
     let layers = Sandbox::of(hafleet())
         .layers()
         .expect("a child that says so");
@@ -97,10 +97,10 @@ fn this_machine_has_all_layers() {
 }
 
 #[test]
-fn what_an_administrator_names_is_read_as_ever() {
+fn admin_check_reads_referenced_files() {
     let scratch = Scratch::new();
-    let answer = "HTTP/1.0 503 No\r\ncontent-length: 0\r\n\r\n";
-    let error = scratch.file("503.http", answer);
+    let response = "HTTP/1.0 503 No\r\ncontent-length: 0\r\n\r\n";
+    let error_file = scratch.file("503.http", response);
     let map = scratch.file("hosts.map", "a.example app\n");
     let script = "core.register_fetches('one', function() return 1 end)\n";
     let script = scratch.file("fetches.lua", script);
@@ -112,7 +112,7 @@ fn what_an_administrator_names_is_read_as_ever() {
          frontend web\n      bind 127.0.0.1:1\n      use_backend %[req.hdr(host),map({},app)]\n  \
          backend app\n      server one localhost:2\n",
         script.display(),
-        error.display(),
+        error_file.display(),
         ring.display(),
         map.display(),
     );
@@ -125,7 +125,7 @@ fn what_an_administrator_names_is_read_as_ever() {
 }
 
 #[test]
-fn templates_end_at_limits_that_are_named() {
+fn template_limits_are_enforced_and_named() {
     let scratch = Scratch::new();
     let doubled = "{% set ns = namespace(s='xxxxxxxxxx') %}{% for i in range(40) %}{% set ns.s = ns.s ~ ns.s %}{% endfor %}{{ ns.s }}";
     let deep = format!("{{{{ 1{} }}}}", "+1".repeat(1_000_000));
@@ -150,8 +150,8 @@ fn node(home: &Path) -> NodeContext {
 
 #[test]
 #[ignore = "needs root"]
-fn haproxy_says_the_same_inside_and_outside() {
-    // Nobody is asked there for names that there are not.
+fn diagnostics_are_the_same_with_and_without_the_sandbox() {
+    // An empty network namespace keeps lookups of nonexistent names from reaching a real resolver.
     Namespace::new("same").run(compare);
 }
 
@@ -161,7 +161,7 @@ fn compare() {
         .enable_all()
         .build()
         .expect("a runtime");
-    let parts = [
+    let fragments = [
         "",
         "global: {maxconn: 9, threads: 1, user: root, group: root}\n",
         "global: {raw: [nonsense]}\n",
@@ -172,54 +172,55 @@ fn compare() {
         "raw: |\n  peers p\n    peer me no.such.invalid:1\n",
     ];
     runtime.block_on(async {
-        for (number, part) in parts.into_iter().enumerate() {
+        for (number, fragment) in fragments.into_iter().enumerate() {
             let text = format!(
-                "version: 1\n{part}frontends: [{{name: web, binds: [{{port: 80}}], default_backend: app, routes: [{{host: a.b, backend: app}}]}}]\n\
+                "version: 1\n{fragment}frontends: [{{name: web, binds: [{{port: 80}}], default_backend: app, routes: [{{host: a.b, backend: app}}]}}]\n\
                  backends: [{{name: app, servers: [{{name: a, address: 192.0.2.1, port: 1}}]}}]\n"
             );
             let spec = load(&text).expect("a spec").spec;
-            let mut said = Vec::new();
+            let mut results = Vec::new();
             for sandbox in [Sandbox::none(), Sandbox::of(hafleet())] {
                 let home = scratch.directory(&format!("home{number}"));
                 let settings = ProxySettings::new(node(&home), &home, home.join("run"), sandbox);
                 let proxy = Proxy::open(settings).await.expect("an HAProxy");
                 let rendered = proxy.render(&spec).expect("a configuration");
-                said.push(match proxy.check(&rendered).await {
+                results.push(match proxy.check(&rendered).await {
                     Ok(warnings) => (true, warnings),
-                    Err(hafleet_haproxy::CheckError::Invalid(findings)) => (false, findings.0),
+                    Err(hafleet_haproxy::CheckError::Invalid(diagnostics)) => (false, diagnostics.0),
                     Err(error) => panic!("{error}"),
                 });
             }
-            assert_eq!(said[0], said[1], "{part}");
+            assert_eq!(results[0], results[1], "{fragment}");
         }
     });
 }
 
-/// Answers questions for addresses of IPv4 (RFC 1035): there is no name that ends in `gone`, and all others have 127.0.0.9.
+/// Serves DNS queries for A records (RFC 1035). Names that end in `gone` get NXDOMAIN, and all others resolve to
+/// 127.0.0.9.
 fn answer_all(socket: &UdpSocket) {
     let mut packet = [0; 512];
     while let Ok((length, from)) = socket.recv_from(&mut packet) {
         let question = &packet[12..length];
-        let name = question
+        let name_end = question
             .iter()
             .position(|byte| *byte == 0)
             .expect("a name's end");
-        let is_there = !question[..name].ends_with(b"gone");
-        let has_answer = is_there && question[name + 1..name + 3] == [0, 1];
-        let mut answer = packet[..2].to_vec();
-        let code = if is_there { 0x80 } else { 0x83 };
-        answer.extend([0x81, code, 0, 1, 0, u8::from(has_answer), 0, 0, 0, 0]);
-        answer.extend(&question[..name + 5]);
+        let exists = !question[..name_end].ends_with(b"gone");
+        let has_answer = exists && question[name_end + 1..name_end + 3] == [0, 1];
+        let mut response = packet[..2].to_vec();
+        let code = if exists { 0x80 } else { 0x83 };
+        response.extend([0x81, code, 0, 1, 0, u8::from(has_answer), 0, 0, 0, 0]);
+        response.extend(&question[..name_end + 5]);
         if has_answer {
-            answer.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 9, 0, 4, 127, 0, 0, 9]);
+            response.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 9, 0, 4, 127, 0, 0, 9]);
         }
-        let _ = socket.send_to(&answer, from);
+        let _ = socket.send_to(&response, from);
     }
 }
 
 #[test]
 #[ignore = "needs root"]
-fn names_are_looked_up_though_haproxy_has_no_network() {
+fn host_names_resolve_although_the_sandbox_has_no_network() {
     let scratch = Scratch::new();
     let namespace = Namespace::new("names");
     let socket = namespace.run(|| UdpSocket::bind("127.0.0.1:53").expect("a free port"));
@@ -249,13 +250,13 @@ fn names_are_looked_up_though_haproxy_has_no_network() {
         command.args(["spec", "check"]).arg(file);
         client.finish(command)
     };
-    let known = check("app.example").expect_code(0);
-    assert!(!known.stdout.contains("address"), "{known}");
-    let words = "could not resolve address 'app.gone'";
-    check("app.gone").expect_refusal(2, &[words]);
+    let resolved = check("app.example").expect_code(0);
+    assert!(!resolved.stdout.contains("address"), "{resolved}");
+    let expected = "could not resolve address 'app.gone'";
+    check("app.gone").expect_refusal(2, &[expected]);
 }
 
-/// A fleet of one, where vic may only look.
+/// Starts a single-node fleet with the viewer `vic`.
 fn watched() -> Fleet {
     let fleet = Fleet::builder().nodes(1).start();
     fleet.authority().person("vic", "viewer");
@@ -264,12 +265,12 @@ fn watched() -> Fleet {
 
 #[test]
 #[ignore = "needs root"]
-fn who_may_only_look_has_nothing_read_but_what_the_fleet_has() {
+fn viewer_may_check_only_raw_lines_of_the_current_spec() {
     let fleet = watched();
     let scratch = fleet.scratch();
-    let check = |person: &str, spec: &str| {
+    let check = |user: &str, spec: &str| {
         let file = scratch.file("proposed.yaml", spec);
-        let client = fleet.client_as(person, &[1]);
+        let client = fleet.client_as(user, &[1]);
         client.run(&["spec", "check", plain(&file)])
     };
     let list = scratch.file("friends.lst", "192.0.2.1\n");
@@ -282,18 +283,18 @@ fn who_may_only_look_has_nothing_read_but_what_the_fleet_has() {
     fleet.apply(1, &spec);
 
     let script = scratch.file("curious.lua", &curious(scratch.path()));
-    let strange = format!("{spec}global: {{raw: ['lua-load {}']}}\n", script.display());
-    let refused = check("vic", &strange).expect_code(2);
-    refused.expect_complaint(&["global.raw[0]", "lua-load", "the role admin"]);
-    check("ada", &strange).expect_refusal(2, &["told: make=false"]);
+    let with_lua = format!("{spec}global: {{raw: ['lua-load {}']}}\n", script.display());
+    let rejected = check("vic", &with_lua).expect_code(2);
+    rejected.expect_complaint(&["global.raw[0]", "lua-load", "the role admin"]);
+    check("ada", &with_lua).expect_refusal(2, &["told: make=false"]);
 
-    // The fleet's own parts stay readable, with what they name, and the rest may be another.
+    // A viewer may keep the current spec's raw lines, with the files that they reference, and change everything else.
     check("vic", &spec.replace("8080", "8081")).expect_code(0);
     fs::write(&list, "a-word-of-ours\n").expect("a file");
     check("ada", &spec).expect_refusal(2, &["a-word-of-ours"]);
-    let told = check("vic", &spec).expect_code(2);
-    assert!(!told.stderr.contains("a-word-of-ours"), "{told}");
-    told.expect_complaint(&["frontends[0].raw[0]", "…"]);
+    let redacted = check("vic", &spec).expect_code(2);
+    assert!(!redacted.stderr.contains("a-word-of-ours"), "{redacted}");
+    redacted.expect_complaint(&["frontends[0].raw[0]", "…"]);
 
     let audit = fleet
         .client()
@@ -301,46 +302,46 @@ fn who_may_only_look_has_nothing_read_but_what_the_fleet_has() {
         .expect_code(0);
     let audit: v1::ListAuditResponse = audit.json();
     let by_vic = |record: &&v1::AuditRecord| record.caller == "vic (viewer)";
-    let noted: Vec<_> = audit.records.iter().filter(by_vic).collect();
+    let records: Vec<_> = audit.records.iter().filter(by_vic).collect();
     assert!(
-        noted.len() == 3 && noted.iter().all(|record| record.method == "CheckSpec"),
-        "{noted:?}"
+        records.len() == 3 && records.iter().all(|record| record.method == "CheckSpec"),
+        "{records:?}"
     );
 }
 
 #[test]
 #[ignore = "needs root"]
-fn no_spec_reads_the_agents_own_files_or_ends_it() {
+fn spec_cannot_read_agent_secrets_or_crash_the_agent() {
     let fleet = watched();
     let (scratch, settings) = (fleet.scratch(), fleet.node(1).settings());
     let agent = fleet.node(1).agent_process();
-    let own = [
+    let secret_files = [
         settings.identity.join("key.pem"),
         settings.data().join("state.redb"),
         settings.data().join("node.key"),
     ];
-    let read = own.map(|file| {
+    let probes = secret_files.map(|file| {
         format!("told = told .. tostring(io.open({file:?}, 'r') and true or false) .. ' '\n")
     });
-    let beside = settings.identity.join("cert.pem");
+    let public_file = settings.identity.join("cert.pem");
     let script = format!(
-        "local told = 'read: '\n{}error(told .. tostring(io.open({beside:?}, 'r') and true or false))\n",
-        read.concat()
+        "local told = 'read: '\n{}error(told .. tostring(io.open({public_file:?}, 'r') and true or false))\n",
+        probes.concat()
     );
     let script = scratch.file("own.lua", &script);
     let spec = format!(
         "version: 1\nglobal: {{raw: ['lua-load {}']}}\n",
         script.display()
     );
-    let refused = fleet.client().apply(&spec, &[]).expect_code(2);
-    refused.expect_complaint(&["read: false false false true"]);
+    let rejected = fleet.client().apply(&spec, &[]).expect_code(2);
+    rejected.expect_complaint(&["read: false false false true"]);
 
     let deep = format!(
         "version: 1\ntemplate: '{{{{ 1{} }}}}'\n",
         "+1".repeat(1_000_000)
     );
-    let refused = fleet.client().apply(&deep, &[]).expect_code(2);
-    refused.expect_complaint(&["the limit"]);
+    let rejected = fleet.client().apply(&deep, &[]).expect_code(2);
+    rejected.expect_complaint(&["the limit"]);
     assert_eq!(fleet.node(1).agent_process(), agent, "the agent is still running");
 }
 
@@ -354,21 +355,21 @@ fn viewer_sandbox_has_only_the_files_that_the_spec_names_and_no_keys() {
         fleet.client_as("vic", &[1]),
     );
     let certificate = Certificate::make(scratch.directory("www"), "www.example.com", "rsa:2048");
-    let own = scratch.file("own.pem", &certificate.pem());
-    ada.run(&["certificate", "put", "www.pem", plain(&own)])
+    let pem_file = scratch.file("own.pem", &certificate.pem());
+    ada.run(&["certificate", "put", "www.pem", plain(&pem_file)])
         .expect_code(0);
-    let held = fleet
+    let managed_pem = fleet
         .node(1)
         .settings()
         .data()
         .join("haproxy/certificates/www.pem");
     let list = scratch.file("friends.lst", "192.0.2.1\n");
-    let crt_list = scratch.file("own.list", &format!("{} [alpn h2]\n", own.display()));
+    let crt_list = scratch.file("own.list", &format!("{} [alpn h2]\n", pem_file.display()));
     let keys = scratch.file("tickets", &format!("{}\n", "B".repeat(64)).repeat(3));
     let unrelated = scratch.file("unrelated", "secret");
 
     // The script stands in for any way in which HAProxy might disclose what it can read. It reports in a response header.
-    let probes = [&held, &own, &keys, &unrelated, &list].map(|file| format!("io.open({file:?})"));
+    let probes = [&managed_pem, &pem_file, &keys, &unrelated, &list].map(|file| format!("io.open({file:?})"));
     let probes = probes.into_iter().chain(["os.getenv('PATH')".to_owned()]);
     let probes: Vec<_> = probes
         .map(|probe| format!("({probe} and 'y' or 'n')"))
@@ -390,7 +391,7 @@ frontends:
       - http-request return status 200 hdr x-seen %[lua.seen]
 ",
         script = script.display(),
-        own = own.display(),
+        own = pem_file.display(),
         crt_list = crt_list.display(),
         keys = keys.display(),
         list = list.display(),
@@ -399,7 +400,7 @@ frontends:
 
     let changed = scratch.file("changed.yaml", &spec.replace("8080", "8081"));
     vic.run(&["plan", plain(&changed)]).expect_code(0);
-    let seen = |client: &Client<'_>, options: &[&str]| {
+    let route_output = |client: &Client<'_>, options: &[&str]| {
         let command = ["route", "https://www.example.com:8443/", "--output", "json"];
         client
             .run(&[&command[..], options].concat())
@@ -407,9 +408,9 @@ frontends:
             .stdout
     };
     for options in [&[][..], &["--file", plain(&changed)]] {
-        let (of_admin, of_viewer) = (seen(&ada, options), seen(&vic, options));
-        assert!(of_admin.contains("yyyyyy"), "{of_admin}");
-        assert!(of_viewer.contains("nnnnyn"), "{of_viewer}");
+        let (admin_output, viewer_output) = (route_output(&ada, options), route_output(&vic, options));
+        assert!(admin_output.contains("yyyyyy"), "{admin_output}");
+        assert!(viewer_output.contains("nnnnyn"), "{viewer_output}");
     }
     let missing = scratch.file("missing.yaml", &spec.replace("[www.pem]", "[other.pem]"));
     vic.run(&["plan", plain(&missing)]).expect_code(2);

@@ -1,26 +1,26 @@
-//! Limits that hold for all load balancers together.
+//! Connection limits and rate limits that apply to the whole fleet.
 
 use hafleet_tests::fleet::PATIENCE;
 use hafleet_tests::{Fleet, wait_for};
 
-/// Waits until each load balancer lets its servers have `most` connections at once.
+/// Waits until each of the nodes `numbers` limits every server to `maxconn` connections.
 #[track_caller]
-fn wait_share(fleet: &Fleet, numbers: &[usize], most: u32) {
+fn wait_share(fleet: &Fleet, numbers: &[usize], maxconn: u32) {
     let expression = format!(
-        "size(lbs) == {} && lbs.all(lb, size(lb.servers) > 0 && lb.servers.all(s, s.slim == {most}))",
+        "size(lbs) == {} && lbs.all(lb, size(lb.servers) > 0 && lb.servers.all(s, s.slim == {maxconn}))",
         numbers.len()
     );
     let client = fleet.client_as("ada", numbers);
     wait_for("each node applies its share of the limit", PATIENCE, || {
-        let answer = client.run(&["query", &expression, "--exit-code", "--allow-missing", "1"]);
-        let is_so = answer.code == Some(0);
-        is_so.then_some(()).ok_or_else(|| answer.to_string())
+        let result = client.run(&["query", &expression, "--exit-code", "--allow-missing", "1"]);
+        let is_applied = result.code == Some(0);
+        is_applied.then_some(()).ok_or_else(|| result.to_string())
     });
 }
 
 #[test]
 #[ignore = "needs root"]
-fn load_balancers_share_connections_and_count_clients_together() {
+fn connection_and_rate_limits_are_shared_across_nodes() {
     let fleet = Fleet::builder().start();
     let spec = |connections: u32| {
         let limit =
@@ -32,21 +32,21 @@ fn load_balancers_share_connections_and_count_clients_together() {
     fleet.apply_everywhere(1, &spec(30));
     wait_share(&fleet, &fleet.numbers(), 10);
 
-    // Alone, each would serve 60.
+    // With per-node limits, each node would serve 60 requests.
     let served = fleet.ask_until_refused(200);
     assert!(
         served.before_any >= 60 && served.before_all < 120,
         "{served:?}"
     );
 
-    let gone = fleet.follower();
-    let left = fleet.but(&[gone]);
-    let before: Vec<_> = left.iter().map(|one| fleet.node(*one).haproxy()).collect();
-    fleet.node(gone).terminate_agent();
-    wait_share(&fleet, &left, 15);
-    fleet.node(gone).start_agent();
+    let stopped = fleet.follower();
+    let remaining = fleet.but(&[stopped]);
+    let before: Vec<_> = remaining.iter().map(|number| fleet.node(*number).haproxy()).collect();
+    fleet.node(stopped).terminate_agent();
+    wait_share(&fleet, &remaining, 15);
+    fleet.node(stopped).start_agent();
     wait_share(&fleet, &fleet.numbers(), 10);
-    let after: Vec<_> = left.iter().map(|one| fleet.node(*one).haproxy()).collect();
+    let after: Vec<_> = remaining.iter().map(|number| fleet.node(*number).haproxy()).collect();
     assert_eq!(before, after, "changing the share needs no reload");
 
     let small = fleet.client().apply(&spec(2), &[]).expect_code(0);

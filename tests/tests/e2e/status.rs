@@ -1,4 +1,4 @@
-//! Status: as a table, as JSON and YAML of the API's own names, and again after each change.
+//! `hafleet status` as a table, as JSON and YAML with the API's field names, and with `--watch`.
 
 use std::fs::{self, File};
 use std::process::{Command, Stdio};
@@ -9,15 +9,15 @@ use hafleet_tests::{Fleet, wait_for};
 
 #[test]
 #[ignore = "needs root"]
-fn status_is_for_people_and_for_programs() {
+fn status_prints_a_table_json_and_yaml() {
     let (fleet, revision) = Fleet::serving();
     let client = fleet.client();
     for command in ["status", "nodes"] {
         let table = client.run(&[command]).expect_code(0);
-        for word in ["n1", "n2", "n3", "live", &revision, "10.77.0.12", "2.6"] {
+        for expected in ["n1", "n2", "n3", "live", &revision, "10.77.0.12", "2.6"] {
             assert!(
-                table.stdout.contains(word),
-                "{word:?} is missing in {table}"
+                table.stdout.contains(expected),
+                "{expected:?} is missing in {table}"
             );
         }
         assert!(
@@ -44,7 +44,7 @@ fn status_is_for_people_and_for_programs() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_watched_status_shows_each_change() {
+fn watch_prints_each_change() {
     let (fleet, first) = Fleet::serving();
     let (client, path) = (fleet.client_of(2), fleet.scratch().new_path("watched"));
     let mut command = Command::new(hafleet());
@@ -64,21 +64,21 @@ fn a_watched_status_shows_each_change() {
         .stdout(File::create(&path).expect("a file"));
     let mut watcher = fleet.outside().spawn(&mut command);
 
-    let shows = |words: &str| {
+    let wait_printed = |expected: &str| {
         wait_for("`status --watch` prints the change", PATIENCE, || {
             let text = fs::read_to_string(&path).unwrap_or_default();
-            if text.contains(words) {
+            if text.contains(expected) {
                 Ok::<_, String>(())
             } else {
-                Err(format!("no {words:?} in {text}"))
+                Err(format!("no {expected:?} in {text}"))
             }
         });
     };
-    shows(&format!("\"{first}\""));
+    wait_printed(&format!("\"{first}\""));
     let second = fleet.apply(1, &fleet.spec("second"));
-    shows(&format!("\"{second}\""));
+    wait_printed(&format!("\"{second}\""));
     fleet.kill_agent(3);
-    shows("LIVENESS_DEAD");
+    wait_printed("LIVENESS_DEAD");
     watcher.kill().expect("it watches until it is ended");
     watcher.wait().expect("a killed child can be waited for");
 }

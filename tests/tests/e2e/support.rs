@@ -1,4 +1,4 @@
-//! The file for a bug report: of a fleet that answers, and of a machine whose agent does not.
+//! The support bundle that `hafleet support` writes, with and without a reachable agent.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,7 +10,7 @@ use hafleet_tests::Fleet;
 use hafleet_tests::client::Finished;
 use serde_json::Value;
 
-/// The files in the archive `path`, by their names.
+/// Unpacks the archive at `path`, and returns its contents by file name.
 fn unpacked(fleet: &Fleet, path: &Path) -> BTreeMap<String, String> {
     let mode = fs::metadata(path).expect("an archive").permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
@@ -23,38 +23,38 @@ fn unpacked(fleet: &Fleet, path: &Path) -> BTreeMap<String, String> {
         .arg(&directory);
     fleet.client().finish(tar).expect_code(0);
     let files = fs::read_dir(&directory).expect("files").flatten();
-    let read = files.map(|file| {
+    let contents = files.map(|file| {
         let text = fs::read_to_string(file.path()).expect("a text");
         (file.file_name().to_string_lossy().into_owned(), text)
     });
-    read.collect()
+    contents.collect()
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_bug_report_has_all_that_it_needs_and_no_secret() {
+fn bundle_is_complete_and_contains_no_secrets() {
     let fleet = Fleet::builder().start();
     let secrets = "    raw:\n      - 'http-request set-header Authorization \"Basic geheim-basic\"'\n      \
                    - 'stats auth ada:geheim-stats'\n";
     let spec = fleet.spec("first").replace("    raw:\n", secrets);
     assert!(spec.contains("geheim"), "{spec}");
     let revision = fleet.apply_everywhere(1, &spec);
-    // HAProxy repeats what it refuses, and the audit log has that.
-    let typing_error = spec.replace("geheim-basic\"", "geheim-refused");
-    fleet.client().apply(&typing_error, &[]).expect_code(2);
+    // HAProxy quotes rejected lines in its errors, which end up in the audit log.
+    let with_typo = spec.replace("geheim-basic\"", "geheim-refused");
+    fleet.client().apply(&with_typo, &[]).expect_code(2);
 
     let config = fleet.node(1).settings().file().display().to_string();
-    let write = |number: usize, name: &str| -> (Finished, BTreeMap<String, String>) {
+    let write_bundle = |number: usize, name: &str| -> (Finished, BTreeMap<String, String>) {
         let out = fleet.scratch().new_path(name);
-        let words = ["support", "--config", &config, "--output", "json", "--out"];
+        let args = ["support", "--config", &config, "--output", "json", "--out"];
         let client = fleet.client_of(number);
-        let written = client.run(&[&words[..], &[&out.display().to_string()]].concat());
+        let written = client.run(&[&args[..], &[&out.display().to_string()]].concat());
         let written = written.expect_code(0);
         assert_eq!(written.json::<Value>()["file"], out.display().to_string());
         (written, unpacked(&fleet, &out))
     };
-    let (_, files) = write(2, "whole.tar.gz");
-    for (name, words) in [
+    let (_, files) = write_bundle(2, "whole.tar.gz");
+    for (name, fragments) in [
         ("README.txt", &["before you send it", "spec.yaml"][..]),
         (
             "versions.txt",
@@ -76,10 +76,10 @@ fn a_bug_report_has_all_that_it_needs_and_no_secret() {
         ("haproxy.cfg", &["frontend web", "stats auth (left out)"]),
     ] {
         let text = files.get(name).map_or("", String::as_str);
-        for word in words {
+        for fragment in fragments {
             assert!(
-                text.contains(word),
-                "{word:?} is missing in {name}:\n{text}"
+                text.contains(fragment),
+                "{fragment:?} is missing in {name}:\n{text}"
             );
         }
     }
@@ -88,11 +88,11 @@ fn a_bug_report_has_all_that_it_needs_and_no_secret() {
         assert!(!text.contains("PRIVATE KEY"), "{name}: {text}");
     }
 
-    // Its own agent is gone: what the machine has is there still, and what lacks is said.
+    // Without the local agent, the bundle still has the machine's files, and states what is missing.
     fleet.kill_agent(1);
-    let (told, files) = write(1, "alone.tar.gz");
-    told.expect_complaint(&["without the fleet: ", "nothing listens there"]);
-    for (name, word) in [
+    let (result, files) = write_bundle(1, "alone.tar.gz");
+    result.expect_complaint(&["without the fleet: ", "nothing listens there"]);
+    for (name, fragment) in [
         ("README.txt", "without the fleet: "),
         ("agent.toml", "fleet = \"shop\""),
         ("haproxy.cfg", "frontend web"),
@@ -101,8 +101,8 @@ fn a_bug_report_has_all_that_it_needs_and_no_secret() {
     ] {
         let text = files.get(name).map_or("", String::as_str);
         assert!(
-            text.contains(word),
-            "{word:?} is missing in {name}:\n{text}"
+            text.contains(fragment),
+            "{fragment:?} is missing in {name}:\n{text}"
         );
     }
     assert!(files.values().all(|text| !text.contains("geheim")));

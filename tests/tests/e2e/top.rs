@@ -1,5 +1,4 @@
-//! The live screen, under a terminal of its own: it shows the fleet, does what it is told, and survives what happens to
-//! the fleet.
+//! `hafleet top` on a pseudo-terminal: display, key commands, and node failures.
 
 use hafleet_api::v1;
 use hafleet_tests::fleet::PATIENCE;
@@ -7,13 +6,13 @@ use hafleet_tests::terminal::Terminal;
 use hafleet_tests::{Fleet, wait_for};
 use serde_json::Value;
 
-/// The screen on a terminal of so many columns, looking every 200 ms, through the agents of the nodes `numbers`.
+/// Starts `hafleet top` with a 200 ms refresh interval, connected to the agents of the nodes `numbers`.
 fn start(fleet: &Fleet, columns: u16, numbers: &[usize]) -> Terminal {
     let client = fleet.client_as("ada", numbers);
     Terminal::start(&client, columns, &["top", "--interval", "200ms"])
 }
 
-/// Presses `q`, and waits for its end.
+/// Presses `q`, and asserts that the command exits successfully.
 fn quit(mut screen: Terminal) {
     screen.press("q");
     let status = screen.wait_ended();
@@ -21,19 +20,19 @@ fn quit(mut screen: Terminal) {
 }
 
 fn drained(fleet: &Fleet) -> Vec<String> {
-    let words = ["overrides", "--output", "json"];
-    let list: v1::ListOverridesResponse = fleet.client().run(&words).expect_code(0).json();
+    let args = ["overrides", "--output", "json"];
+    let list: v1::ListOverridesResponse = fleet.client().run(&args).expect_code(0).json();
     let servers = list.servers.iter();
     servers.map(|server| server.server.clone()).collect()
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_server_is_drained_and_readied_from_the_screen() {
+fn keys_drain_and_ready_a_server() {
     let (fleet, _) = Fleet::serving();
     let mut screen = start(&fleet, 120, &[1]);
-    for words in ["3 nodes", "app/s0", "app/s1", "no check", "q quit"] {
-        screen.wait_shown(words);
+    for expected in ["3 nodes", "app/s0", "app/s1", "no check", "q quit"] {
+        screen.wait_shown(expected);
     }
     screen.press("d");
     screen.wait_shown("drain app/s0 on all nodes? y/n");
@@ -59,9 +58,9 @@ fn a_server_is_drained_and_readied_from_the_screen() {
 
 #[test]
 #[ignore = "needs root"]
-fn nodes_and_endpoints_may_go() {
+fn survives_losing_nodes_and_endpoints() {
     let (fleet, _) = Fleet::serving();
-    // Narrow, and through two endpoints, of which the first goes.
+    // The terminal is narrow, and the first of the two endpoints fails.
     let screen = start(&fleet, 40, &[1, 2]);
     screen.wait_shown("3 nodes");
     fleet.kill_agent(1);
@@ -74,9 +73,9 @@ fn nodes_and_endpoints_may_go() {
 
 #[test]
 #[ignore = "needs root"]
-fn programs_get_a_snapshot_a_line() {
+fn json_output_is_one_snapshot_per_line() {
     let (fleet, revision) = Fleet::serving();
-    let words = [
+    let args = [
         "top",
         "--output",
         "json",
@@ -85,7 +84,7 @@ fn programs_get_a_snapshot_a_line() {
         "--interval",
         "200ms",
     ];
-    let finished = fleet.client().run(&words).expect_code(0);
+    let finished = fleet.client().run(&args).expect_code(0);
     let lines: Vec<_> = finished.stdout.lines().collect();
     assert_eq!(lines.len(), 2, "{finished}");
     let snapshot: Value = serde_json::from_str(lines[1]).expect("JSON");
@@ -103,7 +102,7 @@ fn programs_get_a_snapshot_a_line() {
         "{snapshot}"
     );
     assert_eq!(snapshot["backends"][0]["total"], 2, "{snapshot}");
-    // Without a terminal there is no screen.
-    let refused = fleet.client().run(&["top"]).expect_code(2);
-    refused.expect_complaint(&["needs a terminal", "--output json"]);
+    // The interactive view needs a terminal.
+    let rejected = fleet.client().run(&["top"]).expect_code(2);
+    rejected.expect_complaint(&["needs a terminal", "--output json"]);
 }
