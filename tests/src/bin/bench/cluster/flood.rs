@@ -18,7 +18,7 @@ pub(crate) fn measure(applies: u32) -> Vec<Figure> {
     let bystander = fleet.bystander(0);
     let target = (fleet.node(leader).address(), PORT).into();
     let flood = Flood::start(&bystander, target, PER_SECOND);
-    wait_until("the flood is there", Duration::from_secs(30), || {
+    wait_until("the flood starts", Duration::from_secs(30), || {
         flood.made() > u64::from(PER_SECOND)
     });
     let (begun, before) = (Instant::now(), flood.made());
@@ -39,9 +39,9 @@ pub(crate) fn measure(applies: u32) -> Vec<Figure> {
     let made = (flood.made() - before) as f64 / begun.elapsed().as_secs_f64();
     let slowest = percentile_ms(&times, 100) / 1e3;
     vec![
-        Figure::plain("bad connections made at the peer port", made, "/s")
-            .beside(format!("{PER_SECOND} asked for, 1 core for the flood")),
-        Figure::under("apply during the flood, slowest", slowest, "s", 2.0)
+        Figure::plain("invalid connections to the peer port", made, "/s")
+            .beside(format!("target {PER_SECOND}, with 1 core for the flood")),
+        Figure::under("apply during a connection flood, max", slowest, "s", 2.0)
             .beside(format!("{applies} applies")),
     ]
 }

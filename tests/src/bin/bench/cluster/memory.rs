@@ -59,7 +59,7 @@ pub(super) fn measure(
         .worker_threads(2)
         .enable_all()
         .build()
-        .expect("a runtime");
+        .expect("the runtime starts");
     let measured = catch_unwind(AssertUnwindSafe(|| {
         runtime.block_on(measure_all(size, rounds, limits, figures));
     }));
@@ -85,9 +85,9 @@ async fn measure_all(
     let mut fleet = MemoryFleet::start(size, timing).await;
     fleet.until_whole(LIMIT).await;
     let formed = begun.elapsed().as_secs_f64();
-    let formed = Figure::plain(&name(size, "started to whole"), formed, "s");
+    let formed = Figure::plain(&name(size, "startup convergence"), formed, "s");
     figures.extend(told(vec![formed.beside(format!(
-        "all know all, and agree who leads; gossip every {interval:?}"
+        "all nodes know each other and agree on the leader; gossip every {interval:?}"
     ))]));
     tokio::time::sleep(SETTLE).await;
     figures.extend(told(at_rest(&fleet, size, rounds.rest_s).await));
@@ -97,7 +97,7 @@ async fn measure_all(
 
 /// What a node costs while nothing happens.
 async fn at_rest(fleet: &MemoryFleet, size: usize, seconds: u32) -> Vec<Figure> {
-    let this = Process::find(std::process::id()).expect("this very process");
+    let this = Process::find(std::process::id()).expect("the current process exists");
     let (sent, used) = (fleet.network().sent(), this.processor_time());
     tokio::time::sleep(Duration::from_secs(seconds.into())).await;
     let sent = fleet.network().sent() - sent;
@@ -106,17 +106,17 @@ async fn at_rest(fleet: &MemoryFleet, size: usize, seconds: u32) -> Vec<Figure> 
     let megabytes = Duration::from_micros(this.resident_bytes()).as_secs_f64() / size_f64(size);
     vec![
         Figure::plain(
-            &name(size, "sent by a node at rest"),
+            &name(size, "idle traffic sent per node"),
             each(Duration::from_micros(sent).as_secs_f64() * 1e3),
             "kB/s",
         )
         .beside("without TCP and TLS"),
         Figure::plain(
-            &name(size, "processor time of a node at rest"),
+            &name(size, "idle CPU per node"),
             each(used.as_secs_f64() * 100.0),
             "% of a core",
         ),
-        Figure::plain(&name(size, "memory of a node"), megabytes, "MB"),
+        Figure::plain(&name(size, "memory per node"), megabytes, "MB"),
     ]
 }
 
@@ -147,7 +147,7 @@ async fn writes(
         );
     }
     self::times(
-        &name(size, "write to stored by all"),
+        &name(size, "write stored by all"),
         &times,
         limits.map(|limits| limits.stored_s),
     )
@@ -164,14 +164,14 @@ async fn deaths(
         let leader = fleet.until_whole(LIMIT).await;
         let victim = victim(size, leader, round);
         killed.push(death(fleet, victim, MemoryFleet::kill).await);
-        progress("killed to noticed by all", round, rounds, &words(&killed));
+        progress("killed process detected by all", round, rounds, &words(&killed));
         let leader = fleet.until_whole(LIMIT).await;
         let victim = self::victim(size, leader, round);
         lost.push(death(fleet, victim, MemoryFleet::lose).await);
-        progress("lost to noticed by all", round, rounds, &words(&lost));
+        progress("lost machine detected by all", round, rounds, &words(&lost));
     }
-    let killed_name = name(size, "process killed to noticed by all");
-    let lost_name = name(size, "machine gone to noticed by all");
+    let killed_name = name(size, "killed process detected by all");
+    let lost_name = name(size, "lost machine detected by all");
     let mut all = times(&killed_name, &killed, limits.map(|limits| limits.killed_s));
     all.extend(times(&lost_name, &lost, limits.map(|limits| limits.gone_s)));
     all
@@ -220,7 +220,7 @@ pub(super) fn times(name: &str, times: &[Duration], limit_s: Option<f64>) -> Vec
         None => Figure::plain(&p99, of(99), "s"),
     };
     vec![
-        Figure::plain(&p50, of(50), "s").beside(format!("{} times", times.len())),
+        Figure::plain(&p50, of(50), "s").beside(format!("{} rounds", times.len())),
         p99.beside(most),
     ]
 }

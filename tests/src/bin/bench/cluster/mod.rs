@@ -54,8 +54,8 @@ fn tried(what: &str, measure: impl FnOnce(&mut Vec<Figure>)) -> Vec<Figure> {
     if let Err(panic) = catch_unwind(AssertUnwindSafe(|| measure(&mut figures))) {
         let why = panic.downcast_ref::<String>().map(String::as_str);
         let why = why.or_else(|| panic.downcast_ref::<&str>().copied());
-        let why = why.unwrap_or("it did not come about");
-        let rest = format!("{what}: the rest");
+        let why = why.unwrap_or("the benchmark panicked");
+        let rest = format!("{what}: remaining measurements");
         figures.extend(told(vec![Figure::missing(&rest, "", why)]));
     }
     figures

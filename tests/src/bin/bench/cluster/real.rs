@@ -18,7 +18,7 @@ pub(super) fn measure(writes: u32, deaths: u32, limits: Limits, figures: &mut Ve
     let of = |what: &str, found: &[Duration], limit| told(times(what, found, Some(limit)));
     match stored(&fleet, writes) {
         Ok(stored) => {
-            let what = "3 agents: apply to answer, stored by all";
+            let what = "3 agents: apply, stored by all";
             figures.extend(of(what, &stored, limits.stored_s));
         }
         Err(why) => {
@@ -36,12 +36,12 @@ pub(super) fn measure(writes: u32, deaths: u32, limits: Limits, figures: &mut Ve
         gone.push(noticed(&fleet, victim, || fleet.cut_off(victim)));
         fleet.rejoin(victim);
         fleet.wait_formed();
-        let what = "an agent killed, a machine gone";
-        progress(what, round, deaths, "all are back");
+        let what = "killed agent and lost machine";
+        progress(what, round, deaths, "recovered");
     }
-    let what = "3 agents: agent killed to noticed by all";
+    let what = "3 agents: killed agent detected by all";
     figures.extend(of(what, &killed, limits.killed_s));
-    let what = "3 agents: machine gone to noticed by all";
+    let what = "3 agents: lost machine detected by all";
     figures.extend(of(what, &gone, limits.gone_s));
 }
 
@@ -56,7 +56,7 @@ fn stored(fleet: &Fleet, writes: u32) -> Result<Vec<Duration>, String> {
         times.push(begun.elapsed());
         let response: v1::WriteSpecResponse = finished.expect_code(0).json();
         if response.stored_by.len() != fleet.numbers().len() {
-            return Err(format!("stored by {:?} alone", response.stored_by));
+            return Err(format!("stored only by {:?}", response.stored_by));
         }
         progress(
             "stored by all",
@@ -84,12 +84,12 @@ fn noticed(fleet: &Fleet, victim: usize, die: impl FnOnce()) -> Duration {
     die();
     let begun = Instant::now();
     for other in others {
-        wait_for("an agent notices who is gone", PATIENCE, || {
+        wait_for("an agent detects the failure", PATIENCE, || {
             let status = fleet.status_of(other)?;
             let of_victim = status.nodes.iter().find(|node| node.id == id);
             match of_victim.map(v1::NodeStatus::liveness) {
                 Some(Liveness::Dead) => Ok(()),
-                found => Err(format!("node {other} says {found:?}")),
+                found => Err(format!("node {other} reports {found:?}")),
             }
         });
     }

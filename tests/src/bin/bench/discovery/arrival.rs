@@ -38,7 +38,7 @@ impl Awaited {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()
-                .expect("a runtime");
+                .expect("the runtime starts");
             runtime.block_on(async {
                 let mut waits = JoinSet::new();
                 for target in targets {
@@ -60,7 +60,7 @@ impl Awaited {
     /// # Errors
     /// When that was not within [`PATIENCE`].
     pub(super) fn last(self) -> Result<Arrival, String> {
-        let last = self.last.join().map_err(|_| "the wait panicked")?;
+        let last = self.last.join().map_err(|_| "the polling thread panicked")?;
         last.ok_or_else(|| format!("{} was not served within {PATIENCE:?}", self.name))
     }
 }
@@ -94,6 +94,6 @@ pub(super) fn figures(name: &str, times: &[Duration], limit_ms: f64, beside: &st
     vec![
         Figure::plain(&format!("{name}, p50"), p50, "ms").beside(beside),
         Figure::under(&format!("{name}, p99"), p99, "ms", limit_ms)
-            .beside(format!("{rounds} times, max {most:.0} ms")),
+            .beside(format!("{rounds} rounds, max {most:.0} ms")),
     ]
 }

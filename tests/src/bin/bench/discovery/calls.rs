@@ -24,7 +24,7 @@ const BY_CHANCE: f64 = 0.05;
 /// Counts the calls of `seconds` in each fleet, which polls each second.
 pub(super) fn measure(seconds: u32) -> Vec<Figure> {
     measured(seconds).unwrap_or_else(|why| {
-        let name = "calls to EC2 of a large fleet for each of a small one";
+        let name = "EC2 calls of a large fleet relative to a small one";
         vec![Figure::missing(name, "times", &why)]
     })
 }
@@ -42,22 +42,22 @@ fn measured(seconds: u32) -> Result<Vec<Figure>, String> {
 }
 
 fn figures(small: f64, nodes: u8, large: f64, why: &str) -> Vec<Figure> {
-    let name = |nodes| format!("calls to EC2 a minute by a fleet of {nodes}, polls 1 s apart");
-    let ratio = format!("calls of the fleet of {nodes} for each of the fleet of {SMALL}");
+    let name = |nodes| format!("EC2 calls per minute, {nodes} nodes, 1 s poll interval");
+    let ratio = format!("EC2 calls of {nodes} nodes relative to {SMALL}");
     vec![
         Figure::plain(&name(SMALL), small, "calls"),
         Figure::plain(&name(nodes), large, "calls").beside(why),
         Figure::under(&ratio, large / small, "times", 1.0 + BY_CHANCE)
-            .beside("the same but for chance: pauses differ by up to a tenth"),
+            .beside("expected to be equal, apart from up to 10% jitter per poll"),
     ]
 }
 
 fn calls_a_minute(nodes: u8, seconds: u32) -> Result<f64, String> {
-    eprintln!("calls to EC2 by {nodes} nodes");
+    eprintln!("counting EC2 calls of {nodes} nodes");
     let fleet = Fleet::builder().nodes(nodes).prepare();
     let (instances, gate) = cloudy::many(&fleet, INSTANCES);
     let fleet = cloudy::start(fleet, &gate);
-    until("met", nodes, &fleet, |status| {
+    until("formed a fleet", nodes, &fleet, |status| {
         let live = status
             .nodes
             .iter()
@@ -69,7 +69,7 @@ fn calls_a_minute(nodes: u8, seconds: u32) -> Result<f64, String> {
         leads.is_some_and(|leader| !leader.is_empty()) && live.count() == usize::from(nodes)
     })?;
     fleet.apply(1, &cloudy::spec());
-    until("served what was found", nodes, &fleet, |status| {
+    until("applied the discovered servers", nodes, &fleet, |status| {
         let newest = status.endpoints.as_ref().map(|info| info.revision.as_str());
         let applied = |node: &v1::NodeStatus| {
             let state = node.endpoints.as_ref();

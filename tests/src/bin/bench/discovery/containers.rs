@@ -21,9 +21,9 @@ const APART: Duration = Duration::from_millis(1500);
 
 /// Starts `rounds` containers, one after the other.
 pub(super) fn measure(rounds: u32) -> Vec<Figure> {
-    let name = "container started to served by all three";
+    let name = "container start until served by all nodes";
     match times(rounds) {
-        Ok(times) => figures(name, &times, 1000.0, "from the engine's own event"),
+        Ok(times) => figures(name, &times, 1000.0, "from Docker's start event"),
         Err(why) => vec![Figure::missing(name, "ms", &why)],
     }
 }
@@ -57,7 +57,7 @@ fn times(rounds: u32) -> Result<Vec<Duration>, String> {
             let time = time.unwrap_or_default();
             times.push(time);
             let words = format!("{:.0} ms", time.as_secs_f64() * 1e3);
-            progress("container started to served by all", round, rounds, &words);
+            progress("container start until served by all nodes", round, rounds, &words);
             docker.remove(&name);
         }
         pass(APART);

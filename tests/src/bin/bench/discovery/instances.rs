@@ -19,7 +19,7 @@ const FIRST: u16 = 8101;
 
 /// Starts `rounds` instances, one after the other.
 pub(super) fn measure(rounds: u32) -> Vec<Figure> {
-    let name = "change in EC2 to served by all three, beyond the poll interval";
+    let name = "EC2 change until served by all nodes, excluding the poll interval";
     match changes(rounds) {
         Ok(changes) => {
             let of = |time: fn(&Change) -> Duration| changes.iter().map(time).collect::<Vec<_>>();
@@ -27,7 +27,8 @@ pub(super) fn measure(rounds: u32) -> Vec<Figure> {
             let whole = percentile_ms(&of(|change| change.whole), 50);
             let [p50, p99] = [50, 99].map(|percent| percentile_ms(&answers, percent));
             let beside = format!(
-                "of that, moto's own answer: p50 {p50:.0}, p99 {p99:.0} ms; with the wait for the poll (1 s): p50 {whole:.0} ms"
+                "includes moto's response time: p50 {p50:.0}, p99 {p99:.0} ms; with the wait for \
+                 the poll (1 s): p50 {whole:.0} ms"
             );
             figures(name, &of(|change| change.beyond), 500.0, &beside)
         }
@@ -71,7 +72,7 @@ fn changes(rounds: u32) -> Result<Vec<Change>, String> {
         let last = awaited.last()?;
         let poll = polls(cloud.gate());
         let poll = poll.into_iter().find(|(poll, _)| poll.at >= added);
-        let (poll, answer) = poll.ok_or("it was served before it was asked for")?;
+        let (poll, answer) = poll.ok_or("the instance was served before EC2 was polled")?;
         let beyond = last.at.saturating_duration_since(poll.at);
         // The first is the first that the fleet ever finds.
         if round > 0 {
@@ -81,7 +82,7 @@ fn changes(rounds: u32) -> Result<Vec<Change>, String> {
                 whole: last.at - changed,
             });
             let words = format!("{:.0} ms", beyond.as_secs_f64() * 1e3);
-            progress("instance started to served by all", round, rounds, &words);
+            progress("instance launch until served by all nodes", round, rounds, &words);
         }
     }
     Ok(changes)
@@ -98,6 +99,6 @@ fn answered(gate: &Gate) {
     let before = polls(gate).len();
     wait_for("EC2 is polled", PATIENCE, || {
         let now = polls(gate).len();
-        (now > before).then_some(()).ok_or("it is not")
+        (now > before).then_some(()).ok_or("no new poll has completed")
     });
 }

@@ -17,9 +17,9 @@ const APART: Duration = Duration::from_secs(1);
 
 /// Writes `rounds` keys, one after the other.
 pub(super) fn measure(rounds: u32) -> Vec<Figure> {
-    let name = "key written in etcd to served by all three";
+    let name = "etcd write until served by all nodes";
     match times(rounds) {
-        Ok(times) => figures(name, &times, 1000.0, "the write and its connection in it"),
+        Ok(times) => figures(name, &times, 1000.0, "includes connecting and writing to etcd"),
         Err(why) => vec![Figure::missing(name, "ms", &why)],
     }
 }
@@ -52,7 +52,7 @@ fn times(rounds: u32) -> Result<Vec<Duration>, String> {
         if round > 0 {
             times.push(time);
             let words = format!("{:.0} ms", time.as_secs_f64() * 1e3);
-            progress("key written to served by all", round, rounds, &words);
+            progress("etcd write until served by all nodes", round, rounds, &words);
         }
     }
     Ok(times)

@@ -26,7 +26,7 @@ const REST: Duration = Duration::from_secs(10);
 pub(super) fn measure(seconds: u32) -> Vec<Figure> {
     match costs(seconds) {
         Ok(costs) => costs.figures(),
-        Err(why) => vec![Figure::missing(&name("one poll and merge"), "ms", &why)],
+        Err(why) => vec![Figure::missing(&name("CPU time per poll"), "ms", &why)],
     }
 }
 
@@ -51,9 +51,10 @@ impl Costs {
         let transferred = megabytes(self.transferred as u64);
         let answers = percentile_ms(&self.answers, 50);
         vec![
-            Figure::under(&name("one poll and merge, processor time"), ms, "ms", 200.0).beside(
+            Figure::under(&name("CPU time per poll"), ms, "ms", 200.0).beside(
                 format!(
-                    "mean of {}, the transfer of {transferred:.1} MB in {PAGES} pages in it; a page was answered after {answers:.0} ms",
+                    "mean of {}, including the transfer of {transferred:.1} MB in {PAGES} pages; \
+                     response time per page {answers:.0} ms",
                     self.polls
                 ),
             ),
@@ -64,7 +65,7 @@ impl Costs {
                 120.0,
             )
             .beside(format!(
-                "the largest of those that only follow: {:.0} MB",
+                "largest follower: {:.0} MB",
                 megabytes(self.memory_of_others)
             )),
         ]
@@ -92,7 +93,7 @@ fn costs(seconds: u32) -> Result<Costs, String> {
     let used = agent.processor_time() - before;
     let made = cloudy::polls(&gate).split_off(from);
     if made.len() < PAGES || fleet.leader() != leader {
-        return Err(format!("{} pages, or another leader", made.len()));
+        return Err(format!("too few pages ({}), or the leader changed", made.len()));
     }
     let at_rest = rest.mul_f64(watched.as_secs_f64());
     let polls = count(made.len() as u64) / count(PAGES as u64);

@@ -13,16 +13,16 @@ const ELECTION_WITHOUT_QUORUM: Duration = Duration::from_secs(15);
 /// So many machines that do not lead are lost, and so many that lead; each is back before the next.
 pub(crate) fn machines(followers: u32, leaders: u32) -> Vec<Figure> {
     let published = Published::start();
-    let what = "machine of a node that does not lead, gone";
+    let what = "follower machine lost";
     let follower = rounds(&published, what, followers, |number| {
         machine(&published, published.followers()[number % 2])
     });
-    let leader = rounds(&published, "machine of the leader, gone", leaders, |_| {
+    let leader = rounds(&published, "leader machine lost", leaders, |_| {
         machine(&published, published.inner.fleet.leader())
     });
     [
-        figures("machine that does not lead gone to DNS", &follower, 2.5),
-        figures("leader's machine gone to DNS", &leader, 4.5),
+        figures("follower machine lost until DNS update", &follower, 2.5),
+        figures("leader machine lost until DNS update", &leader, 4.5),
     ]
     .concat()
 }
@@ -30,7 +30,7 @@ pub(crate) fn machines(followers: u32, leaders: u32) -> Vec<Figure> {
 /// Measures the failover when the machines of the leader and of all other nodes but one are lost, so that no quorum remains.
 pub(super) fn quorum(nodes: u8, times: u32) -> Vec<Figure> {
     let what = format!(
-        "{} of {nodes} machines, with the leader's, gone to DNS",
+        "{} of {nodes} machines lost, including the leader, until DNS update",
         nodes - 1
     );
     let published = published::Published::prepare("shop", nodes, Service::start());
@@ -63,7 +63,7 @@ pub(super) fn haproxies(times: u32) -> Vec<Figure> {
     let killed = rounds(&published, "HAProxy killed", times, |number| {
         haproxy(&published, number % 3 + 1)
     });
-    figures("HAProxy killed to DNS", &killed, 1.0)
+    figures("HAProxy killed until DNS update", &killed, 1.0)
 }
 
 /// Does something so many times, each when the fleet is well again.
@@ -100,7 +100,7 @@ fn haproxy(published: &Published, number: usize) -> Duration {
 
 fn figures(name: &str, times: &[Duration], limit: f64) -> Vec<Figure> {
     let of = |percent| percentile_ms(times, percent) / 1e3;
-    let rounds = format!("{} times", times.len());
+    let rounds = format!("{} rounds", times.len());
     let most = format!("max {:.2} s", of(100));
     vec![
         Figure::plain(&format!("{name}, p50"), of(50), "s").beside(rounds),

@@ -13,7 +13,7 @@ const SETTLE: Duration = Duration::from_secs(10);
 pub(super) fn measure(seconds: u32) -> Vec<Figure> {
     let published = Published::start();
     pass(SETTLE);
-    eprintln!("calls to Route53 at rest, for {seconds} s");
+    eprintln!("counting Route 53 calls of an idle fleet for {seconds} s");
     let calls = || published.inner.witness().calls();
     let batches = || published.inner.witness().batches().len();
     let (calls_before, batches_before, begun) = (calls(), batches(), Instant::now());
@@ -22,7 +22,7 @@ pub(super) fn measure(seconds: u32) -> Vec<Figure> {
     let hours = begun.elapsed().as_secs_f64() / 3600.0;
     vec![
         Figure::under(
-            "calls to Route53 an hour, at rest",
+            "Route 53 calls per hour, idle",
             count(u64::try_from(calls).unwrap_or(u64::MAX)) / hours,
             "calls",
             200.0,

@@ -37,12 +37,12 @@ pub(super) fn measure(times: u32) -> Vec<Figure> {
             .flatten()
             .map(|name| name.changes.len())
             .sum();
-        assert_eq!(changes, NAMES * 3, "a set goes, and the fence is replaced");
+        assert_eq!(changes, NAMES * 3, "each name loses one record set and replaces its ownership record");
         took
     };
     let all: Vec<_> = (0..times).map(|_| once()).collect();
-    let most = format!("{times} times, max {:.2} ms", percentile_ms(&all, 100));
-    let name = format!("plan of {NODES} nodes in {NAMES} names, p99");
+    let most = format!("{times} rounds, max {:.2} ms", percentile_ms(&all, 100));
+    let name = format!("plan for {NODES} nodes in {NAMES} names, p99");
     vec![Figure::under(&name, percentile_ms(&all, 99), "ms", 10.0).beside(most)]
 }
 
@@ -63,7 +63,7 @@ fn planned(
         for (name, sets) in wanted(name, &own.fleet, nodes, &in_service, &checks) {
             let present = plan::present(&name, zone);
             let difference = plan::difference(&name, &present, &sets, &own.fleet);
-            let difference = difference.expect("nobody else has records there");
+            let difference = difference.expect("the name has no foreign records");
             let next = highest.successor(own.term, &own.leader, 1);
             changes.push(plan::fenced(&name, &present, difference, &next));
         }
@@ -81,15 +81,15 @@ fn names() -> Vec<PublishedName> {
     let mut text = "version: 1\ndns:\n  records:\n".to_owned();
     for number in 0..NAMES {
         let record = "zone: example.com, routing: multivalue, addresses: [private]";
-        writeln!(text, "    - {{name: n{number}.example.com, {record}}}").expect("text takes text");
+        writeln!(text, "    - {{name: n{number}.example.com, {record}}}").expect("writing to a String cannot fail");
     }
-    let loaded = spec::load(&text).expect("the spec is right");
+    let loaded = spec::load(&text).expect("the spec is valid");
     loaded.spec.dns.records
 }
 
 fn own() -> Ownership {
     Ownership {
-        fleet: FleetName::new("shop").expect("a name"),
+        fleet: FleetName::new("shop").expect("a valid fleet name"),
         term: Term(7),
         leader: id(1),
         sequence: 3,
@@ -131,5 +131,5 @@ fn nodes(is_one_dead: bool) -> BTreeMap<NodeId, NodeEvidence> {
 }
 
 fn id(number: u8) -> NodeId {
-    NodeId::new(format!("n{number}")).expect("an id")
+    NodeId::new(format!("n{number}")).expect("a valid node ID")
 }

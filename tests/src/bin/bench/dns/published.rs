@@ -23,7 +23,7 @@ impl Published {
     pub(crate) fn start() -> Self {
         let inner = Inner::prepare_with("shop", 3, Service::start(), |_, settings| {
             let binary = program(&settings.home);
-            symlink(HAPROXY, &binary).expect("a link in the node's own directory");
+            symlink(HAPROXY, &binary).expect("the symlink is created in the node's directory");
             settings.haproxy.push(format!("binary = {binary:?}"));
         });
         let record = format!("{{zone: {ZONE}, name: {NAME}, ttl: 5s}}");
@@ -46,7 +46,7 @@ impl Published {
             let writer = last.as_ref().and_then(|batch| batch.writer());
             match published == all && writer.is_some_and(|(_, id)| id == leader) {
                 true => Ok(()),
-                false => Err(format!("{published:?} by {writer:?}, and {leader} leads")),
+                false => Err(format!("{published:?} published by {writer:?}; the leader is {leader}")),
             }
         });
     }
@@ -65,7 +65,7 @@ impl Published {
     /// Waits for a batch after `since` that publishes without node `gone`, and says when its acceptance was answered.
     pub(crate) fn wait_without(&self, gone: usize, since: Instant) -> Instant {
         let gone = self.address(gone);
-        wait_for("who is gone leaves DNS", PATIENCE, || {
+        wait_for("the lost node is removed from DNS", PATIENCE, || {
             let batches = self.inner.witness().batches().into_iter();
             let mut later = batches.filter(|batch| batch.is_applied && batch.answered >= since);
             let is_without = |addresses: Vec<IpAddr>| !addresses.contains(&gone);
@@ -89,7 +89,7 @@ impl Published {
     /// would start it again at once, cannot until [`Published::mend_haproxy`].
     pub(crate) fn break_haproxy(&self, number: usize) -> Instant {
         let node = self.inner.fleet.node(number);
-        std::fs::remove_file(program(&node.settings().home)).expect("the link is there");
+        std::fs::remove_file(program(&node.settings().home)).expect("the symlink exists");
         let running = node.haproxies();
         let begun = Instant::now();
         running
@@ -101,7 +101,7 @@ impl Published {
     /// HAProxy's program is there again.
     pub(crate) fn mend_haproxy(&self, number: usize) {
         let home = &self.inner.fleet.node(number).settings().home;
-        symlink(HAPROXY, program(home)).expect("the link is not there");
+        symlink(HAPROXY, program(home)).expect("the symlink was removed");
     }
 }
 

@@ -57,19 +57,19 @@ pub(super) fn measure(seconds: u32) -> Vec<Figure> {
     for watched in [&busy, &starved, &far, &paused] {
         watched.published.settle();
     }
-    let with_share = format!("and {SHARE_PERCENT} % of a core for each agent");
+    let with_share = format!("and each agent limited to {SHARE_PERCENT}% of a core");
     [
         busy.figures("all cores busy", time, "three agents"),
         starved.figures(&format!("all cores busy {with_share}"), time, how),
         far.figures(
-            "all cores busy, 150 ms round trips and 2 % lost",
+            "all cores busy, 150 ms round trips and 2% packet loss",
             time,
             "jitter of 50 ms",
         ),
         paused.figures(
-            "all cores busy, an agent stands still for 1 s each 10 s",
+            "all cores busy, one agent paused for 1 s every 10 s",
             time,
-            "in turn",
+            "agents paused in rotation",
         ),
     ]
     .concat()
@@ -93,9 +93,9 @@ fn watch(mut fleets: [&mut Watched; 3], paused: &mut Watched, time: Duration) {
         }
         let changes: usize = fleets.iter().map(|fleet| fleet.changes()).sum();
         let changes = changes + paused.changes();
-        let last = format!("{changes} changes of leader");
+        let last = format!("{changes} leader changes");
         let (done, of) = (begun.elapsed().min(time).as_secs(), time.as_secs());
-        progress("seconds of hardship", step(done), step(of), &last);
+        progress("seconds of stress", step(done), step(of), &last);
         pass(LOOK);
     }
 }
@@ -146,20 +146,20 @@ impl Watched {
         let of = |name: &str| format!("{what}, {} s: {name}", time.as_secs());
         let number = |value: usize| count(value as u64);
         if self.looks == 0 {
-            let name = of("changes of leader");
-            return vec![Figure::missing(&name, "changes", "no agent ever answered")];
+            let name = of("leader changes");
+            return vec![Figure::missing(&name, "changes", "no agent responded")];
         }
         let batches = self.applied() - self.batches;
-        let leaders = format!("{} answers, {how}: {:?}", self.looks, self.leaders);
+        let leaders = format!("{} status responses, {how}: {:?}", self.looks, self.leaders);
         vec![
             Figure::exactly(
-                &of("changes of leader"),
+                &of("leader changes"),
                 number(self.changes()),
                 "changes",
                 0.0,
             )
             .beside(leaders),
-            Figure::exactly(&of("changes of DNS"), number(batches), "changes", 0.0),
+            Figure::exactly(&of("DNS changes"), number(batches), "changes", 0.0),
         ]
     }
 }

@@ -21,10 +21,10 @@ pub(super) fn measure(rounds: u32) -> Vec<Figure> {
     let two = killed(&fleet, rounds, 2);
     let waits = stopped(&fleet, rounds);
     [
-        times("leader killed to next apply acknowledged", &one, 1.2),
-        times("the same when the next in order dies at once", &two, 1.2),
+        times("leader killed until the next acknowledged apply", &one, 1.2),
+        times("the same with its successor also killed", &two, 1.2),
         times(
-            "leader stopped: an apply takes longer than before by",
+            "added apply latency during a graceful leader stop",
             &waits,
             0.3,
         ),
@@ -50,7 +50,7 @@ fn killed(fleet: &Fleet, rounds: u32, many: usize) -> Vec<Duration> {
             }
         });
         let took = begun.elapsed();
-        let what = format!("{many} killed, the leader among them");
+        let what = format!("{many} killed, including the leader");
         progress(&what, number, rounds, &format!("{took:.1?}"));
         victims.iter().for_each(|victim| fleet.restart(*victim));
         fleet.wait_formed();
@@ -98,7 +98,7 @@ fn stopped(fleet: &Fleet, rounds: u32) -> Vec<Duration> {
 
 fn times(name: &str, times: &[Duration], limit: f64) -> Vec<Figure> {
     let of = |percent| percentile_ms(times, percent) / 1e3;
-    let rounds = format!("{} times", times.len());
+    let rounds = format!("{} rounds", times.len());
     let most = format!("max {:.2} s", of(100));
     vec![
         Figure::plain(&format!("{name}, p50"), of(50), "s").beside(rounds),

@@ -86,15 +86,15 @@ pub(crate) struct Helper {
 impl Helper {
     /// Starts one.
     pub(crate) fn start(namespace: &Namespace) -> Self {
-        let own = std::env::current_exe().expect("a process knows its own program");
+        let own = std::env::current_exe().expect("the current executable has a path");
         let mut command = Command::new(own);
         command
             .arg(HELPER)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped());
         let mut child = namespace.spawn(&mut command);
-        let input = child.stdin.take().expect("its input is a pipe");
-        let output = child.stdout.take().expect("its output is a pipe");
+        let input = child.stdin.take().expect("stdin is piped");
+        let output = child.stdout.take().expect("stdout is piped");
         Self {
             child,
             input,
@@ -104,16 +104,16 @@ impl Helper {
 
     /// Asks, and waits for the answer.
     pub(crate) fn ask(&mut self, ask: &Ask) -> Answer {
-        let mut line = serde_json::to_string(ask).expect("a question is plain values");
+        let mut line = serde_json::to_string(ask).expect("the request is serializable");
         line.push('\n');
         self.input
             .write_all(line.as_bytes())
-            .expect("the helper listens");
+            .expect("the helper reads the request");
         line.clear();
         self.output
             .read_line(&mut line)
-            .expect("the helper answers");
-        serde_json::from_str(&line).expect("the helper answers in the words of this program")
+            .expect("the helper responds");
+        serde_json::from_str(&line).expect("the helper's response is valid")
     }
 
     /// Asks for an apply, which can be refused.
@@ -131,7 +131,7 @@ impl Helper {
                 served: served.unwrap_or_default(),
             }),
             Answer::Refused { words } => Err(words),
-            other => Err(format!("{other:?} is no answer to an apply")),
+            other => Err(format!("unexpected response to an apply: {other:?}")),
         }
     }
 }

@@ -4,7 +4,7 @@ use super::call::{Answer, Ask};
 use super::site::Site;
 use crate::figure::{Figure, percentile_ms};
 
-const NAME: &str = "a certificate replaced without a reload, one of 1,000 for one of 10, p50";
+const NAME: &str = "time to replace one of 1,000 certificates, relative to one of 10, p50";
 
 /// Replaces one of 1,000 certificates of a bind, and one of 10, `rounds` times each.
 pub(crate) fn measure(rounds: u32) -> Vec<Figure> {
@@ -21,7 +21,7 @@ fn ratio(rounds: u32) -> Result<Vec<Figure>, String> {
     };
     let ratio = percentile_ms(&many, 50) / percentile_ms(&few, 50);
     let beside = format!(
-        "1,000: {}; 10: {}; {rounds} times each",
+        "1,000: {}; 10: {}; {rounds} rounds each",
         words(&many),
         words(&few)
     );

@@ -30,7 +30,7 @@ const STAYING: ([u8; 4], u16) = ([127, 0, 0, 1], 9003);
 
 /// Drains one server.
 pub(crate) fn measure() -> Vec<Figure> {
-    let name = format!("requests lost, a server drained and removed with {UNDER_WAY} under way");
+    let name = format!("requests lost while draining and removing a server with {UNDER_WAY} in flight");
     match drained() {
         Ok((lost, beside)) => {
             vec![Figure::exactly(&name, count(lost), "of all", 0.0).beside(beside)]
@@ -41,7 +41,7 @@ pub(crate) fn measure() -> Vec<Figure> {
 
 /// Requests that were lost, and words on all.
 fn drained() -> Result<(u64, String), String> {
-    eprintln!("a server drained with {UNDER_WAY} requests under way");
+    eprintln!("draining a server with {UNDER_WAY} requests in flight");
     allow_many_files();
     let site = Site::new();
     let _leaving = Backend::slow(&site.node, LEAVING.into(), "leaving", WORK);
@@ -85,12 +85,13 @@ fn drained() -> Result<(u64, String), String> {
     ];
     if is_finished || [drain.change, removed.change] != [Change::Runtime; 2] {
         return Err(format!(
-            "not as it was meant to be: drained by {:?} ({}), removed by {:?} ({}), all answered before: {is_finished}",
+            "invalid run: drained by {:?} ({}), removed by {:?} ({}), in-flight requests finished early: {is_finished}",
             drain.change, drain.reason, removed.change, removed.reason
         ));
     }
     let beside = format!(
-        "{} of those under way, {} of {AFTER} while it drained, {} of {AFTER} after it was removed; {:.0} and {:.0} ms",
+        "{} in flight, {} of {AFTER} during the drain, {} of {AFTER} after the removal; drain {:.0} \
+         ms, removal {:.0} ms",
         all[0],
         all[1],
         all[2],
@@ -137,7 +138,7 @@ fn wait_under_way(socket: &RuntimeSocket) -> Result<(), String> {
             }
         };
         let limit = tokio::time::timeout(WORK, all).await;
-        limit.unwrap_or_else(|_| Err("the requests were not under way in time".to_owned()))
+        limit.unwrap_or_else(|_| Err("timed out waiting for the requests to reach the server".to_owned()))
     })
 }
 
@@ -145,7 +146,7 @@ fn runtime() -> Runtime {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .expect("a runtime")
+        .expect("the runtime starts")
 }
 
 /// Clients and servers are in this process: it needs more files than most shells allow.

@@ -41,22 +41,22 @@ pub(crate) fn run() -> ExitCode {
         .worker_threads(2)
         .enable_all()
         .build()
-        .expect("a runtime");
+        .expect("the runtime starts");
     let mut state = State::default();
     for line in std::io::stdin().lock().lines() {
-        let line = line.expect("the input is text");
-        let ask: Ask = serde_json::from_str(&line).expect("a question");
+        let line = line.expect("stdin is UTF-8");
+        let ask: Ask = serde_json::from_str(&line).expect("a valid request");
         let answer = runtime.block_on(state.answer(ask));
         let answer = answer.unwrap_or_else(|error| Answer::Refused {
             words: words(&*error),
         });
-        let mut text = serde_json::to_string(&answer).expect("an answer is plain values");
+        let mut text = serde_json::to_string(&answer).expect("the response is serializable");
         text.push('\n');
         let mut output = std::io::stdout().lock();
         output
             .write_all(text.as_bytes())
             .and_then(|()| output.flush())
-            .expect("somebody listens");
+            .expect("the parent reads stdout");
     }
     ExitCode::SUCCESS
 }
@@ -106,7 +106,7 @@ impl State {
     }
 
     fn proxy(&mut self) -> Result<&mut Proxy> {
-        Ok(self.proxy.as_mut().ok_or("nothing was opened")?)
+        Ok(self.proxy.as_mut().ok_or("no directory is open")?)
     }
 
     fn rendered(&mut self, spec: &str) -> Result<Rendered> {
@@ -142,7 +142,7 @@ impl State {
             None
         });
         let mut answer = self.apply(&rendered).await?;
-        let seen = watch.await?.ok_or("it was not served within the limit")?;
+        let seen = watch.await?.ok_or("timed out waiting for the expected response")?;
         if let Answer::Done { served, .. } = &mut answer {
             *served = Some(seen);
         }
@@ -180,7 +180,7 @@ impl State {
             }
             if applied.change != Change::Runtime {
                 let reason = applied.plan.reason;
-                return Err(format!("not without a reload: {reason}").into());
+                return Err(format!("the change needed a reload: {reason}").into());
             }
         }
         Ok(Answer::Replaced { times })

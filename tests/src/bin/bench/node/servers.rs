@@ -22,7 +22,7 @@ const SETTLE: Duration = Duration::from_secs(5);
 /// Adds a server `rounds` times, and plans `plans` times.
 pub(crate) fn measure(rounds: u32, plans: u32) -> Vec<Figure> {
     let added = one_more(rounds).unwrap_or_else(|why| {
-        let name = "one server more in a backend of 1,000, plan to served, p50";
+        let name = "add a server to a backend of 1,000, from planning until served, p50";
         vec![Figure::missing(name, "ms", &why)]
     });
     let planned = ten_thousand(plans).unwrap_or_else(|why| {
@@ -47,23 +47,23 @@ fn one_more(rounds: u32) -> Result<Vec<Figure>, String> {
         let (before, after) = ((round - 1).to_string(), round.to_string());
         let added = add(&mut helper, &before, &before)?;
         if added.change != Change::Runtime {
-            why = format!("; not without a reload: {}", added.reason);
+            why = format!("; needed a reload: {}", added.reason);
         }
         running.push(added.served);
         applies.push(added.took);
         let with_reload = add(&mut helper, &before, &after)?;
         if with_reload.change != Change::Reload {
-            return Err(format!("no reload but {:?}", with_reload.change));
+            return Err(format!("expected a reload, got {:?}", with_reload.change));
         }
         reloaded.push(with_reload.served);
         let last = format!("{:.1} ms", added.served.as_secs_f64() * 1e3);
-        progress("one server more in 1,000", round, rounds, &last);
+        progress("add a server to 1,000", round, rounds, &last);
     }
     let [p50, p99] = [50, 99].map(|percent| percentile_ms(&running, percent));
     let reload = percentile_ms(&reloaded, 50);
     let apply = percentile_ms(&applies, 50);
     let mut figure = Figure::under(
-        "one server more in a backend of 1,000, plan to served, p50",
+        "add a server to a backend of 1,000, from planning until served, p50",
         p50,
         "ms",
         20.0,
@@ -71,15 +71,15 @@ fn one_more(rounds: u32) -> Result<Vec<Figure>, String> {
     figure.ok &= why.is_empty();
     Ok(vec![
         figure.beside(format!(
-            "p99 {p99:.1} ms; the whole apply {apply:.1} ms; {rounds} times{why}"
+            "p99 {p99:.1} ms; the whole apply {apply:.1} ms; {rounds} rounds{why}"
         )),
         Figure::plain(
-            "the same file with a reload, plan to served, p50",
+            "the same with a reload, p50",
             reload,
             "ms",
         )
         .beside(format!("p99 {:.1} ms", percentile_ms(&reloaded, 99))),
-        Figure::over("times faster than that reload", reload / p50, "times", 10.0),
+        Figure::over("speedup over the reload", reload / p50, "times", 10.0),
     ])
 }
 
@@ -105,7 +105,7 @@ fn thousand(marker: &str, is_new_there: bool) -> String {
             text,
             "  - {{name: {NEW}, address: {address}, port: {port}, weight: 100}}"
         )
-        .expect("text takes text");
+        .expect("writing to a String cannot fail");
     }
     text
 }
@@ -119,7 +119,7 @@ fn frontend(marker: &str, backend: &str) -> String {
 
 /// A backend of 1,000 servers that are not there.
 fn backend(text: &mut String, number: u8, weight: u16) {
-    writeln!(text, "- name: app{number}\n  servers:").expect("text takes text");
+    writeln!(text, "- name: app{number}\n  servers:").expect("writing to a String cannot fail");
     for server in 0..1000_u16 {
         let [high, low] = server.to_be_bytes();
         let address = Ipv4Addr::new(127, number + 1, high, low);
@@ -127,7 +127,7 @@ fn backend(text: &mut String, number: u8, weight: u16) {
             text,
             "  - {{name: s{server}, address: {address}, port: 9000, weight: {weight}}}"
         )
-        .expect("text takes text");
+        .expect("writing to a String cannot fail");
     }
 }
 
@@ -144,7 +144,7 @@ fn ten_thousand(rounds: u32) -> Result<Vec<Figure>, String> {
             text,
             "  - {{name: last, address: 127.0.0.2, port: 9000, weight: {weight_of_last}}}"
         )
-        .expect("text takes text");
+        .expect("writing to a String cannot fail");
         text
     };
     helper.apply(&Ask::Apply { spec: all(100) })?;
@@ -156,12 +156,12 @@ fn ten_thousand(rounds: u32) -> Result<Vec<Figure>, String> {
         return Err(format!("{planned:?}"));
     };
     if change != Change::Runtime {
-        return Err(format!("a change of a weight is {change:?}"));
+        return Err(format!("expected a runtime change for a weight, got {change:?}"));
     }
     let (renders, plans): (Vec<_>, Vec<_>) = times.iter().copied().unzip();
     let both: Vec<_> = times.iter().map(|(render, plan)| *render + *plan).collect();
     let beside = format!(
-        "p99 {:.1} ms; render {:.1}, ask and plan {:.1} ms at p50",
+        "p99 {:.1} ms; render {:.1}, query and plan {:.1} ms at p50",
         percentile_ms(&both, 99),
         percentile_ms(&renders, 50),
         percentile_ms(&plans, 50)
@@ -184,7 +184,7 @@ fn memory() -> Figure {
     let agent = fleet.node(1).agent_process();
     #[expect(
         clippy::cast_precision_loss,
-        reason = "sizes of processes are far below 2^52 bytes"
+        reason = "process sizes are far below 2^52 bytes"
     )]
     let bytes = agent.resident_bytes() as f64;
     Figure::under(

@@ -23,7 +23,7 @@ pub(crate) fn measure() -> Vec<Figure> {
     let listener = fleet
         .outside()
         .run(|| TcpListener::bind(std::net::SocketAddr::from(address)));
-    let listener = listener.expect("a port of a namespace of our own");
+    let listener = listener.expect("the port is free in the test namespace");
     let connections = Arc::new(AtomicU64::new(0));
     let counted = Arc::clone(&connections);
     // It ends with this program.
@@ -35,15 +35,15 @@ pub(crate) fn measure() -> Vec<Figure> {
     let mut spec = "version: 1\nfrontends:\n".to_owned();
     for number in 0..SERVICES {
         let port = 20_000 + number;
-        writeln!(spec, "- {{name: in{number}, mode: tcp, binds: [{{port: {port}}}], default_backend: to{number}}}").expect("text takes text");
+        writeln!(spec, "- {{name: in{number}, mode: tcp, binds: [{{port: {port}}}], default_backend: to{number}}}").expect("writing to a String cannot fail");
     }
     spec.push_str("backends:\n");
     for number in 0..SERVICES {
-        writeln!(spec, "- {{name: to{number}, mode: tcp, servers: [{{name: one, address: 10.77.0.1, port: 9100}}]}}").expect("text takes text");
+        writeln!(spec, "- {{name: to{number}, mode: tcp, servers: [{{name: one, address: 10.77.0.1, port: 9100}}]}}").expect("writing to a String cannot fail");
     }
     fleet.apply_everywhere(1, &spec);
     pass(SETTLE);
-    eprintln!("{SERVICES} services of mode tcp without clients, for {WATCH:?}");
+    eprintln!("measuring {SERVICES} idle TCP services for {WATCH:?}");
     let processes = [fleet.node(1).agent_process(), fleet.node(1).haproxy()];
     let before = processes
         .each_ref()
@@ -64,14 +64,14 @@ pub(crate) fn measure() -> Vec<Figure> {
     let seen = u32::try_from(connections.load(Ordering::Relaxed)).unwrap_or(u32::MAX);
     vec![
         Figure::under(
-            "500 TCP services without clients: agent and HAProxy",
+            "500 idle TCP services: CPU of agent and HAProxy",
             agent + haproxy,
             "% of a core",
             1.0,
         )
         .beside(format!("agent {agent:.2}, HAProxy {haproxy:.2}")),
         Figure::exactly(
-            "connections that their servers got",
+            "500 idle TCP services: connections to servers",
             f64::from(seen),
             "",
             0.0,

@@ -45,7 +45,7 @@ impl Site {
         // All but the well-known ports, for connections by the ten thousand.
         clients.run(|| {
             std::fs::write("/proc/sys/net/ipv4/ip_local_port_range", "1024 65535")
-                .expect("the range of ports can be set in a namespace of our own");
+                .expect("the port range is writable in the test namespace");
         });
         let application = Backend::start(&node, APPLICATION.into(), "application");
         Self {
@@ -74,7 +74,7 @@ impl Site {
         match helper.ask(&Ask::Open { home: self.home() }) {
             Answer::Opened => Ok(helper),
             Answer::Refused { words } => Err(words),
-            other => Err(format!("{other:?} is no answer to an opening")),
+            other => Err(format!("unexpected response to an open request: {other:?}")),
         }
     }
 }
@@ -83,7 +83,7 @@ impl Site {
 pub(crate) fn node_context(home: &Path) -> NodeContext {
     NodeContext {
         fleet: "bench".into(),
-        id: NodeId::new("lb1").expect("a name"),
+        id: NodeId::new("lb1").expect("a valid node ID"),
         address: addresses()[0].into(),
         zone: None,
         certificate_dir: home.join("certs").display().to_string(),
