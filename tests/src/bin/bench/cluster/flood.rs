@@ -1,4 +1,4 @@
-//! Applies while bad connections pour in at the leader's peer port.
+//! Apply latency while the leader's peer port is flooded with invalid connections.
 
 use std::time::{Duration, Instant};
 
@@ -8,10 +8,9 @@ use hafleet_tests::{Fleet, wait_until};
 
 use crate::figure::{Figure, percentile_ms, progress};
 
-/// Bad connections a second.
 const PER_SECOND: u32 = 10_000;
 
-/// Applies `applies` specs during the flood, and says how long the slowest took.
+/// Applies `applies` specs during the flood, and reports the slowest.
 pub(crate) fn measure(applies: u32) -> Vec<Figure> {
     let (fleet, _) = Fleet::serving();
     let leader = fleet.leader();
@@ -21,25 +20,25 @@ pub(crate) fn measure(applies: u32) -> Vec<Figure> {
     wait_until("the flood starts", Duration::from_secs(30), || {
         flood.made() > u64::from(PER_SECOND)
     });
-    let (begun, before) = (Instant::now(), flood.made());
+    let (started, before) = (Instant::now(), flood.made());
     let mut times = Vec::new();
     for apply in 1..=applies {
         let spec = fleet.spec(&format!("flood-{apply}"));
-        let at = Instant::now();
+        let apply_started = Instant::now();
         let revision = fleet.apply(leader, &spec);
-        times.push(at.elapsed());
+        times.push(apply_started.elapsed());
         progress(
             "apply during a flood",
             apply,
             applies,
-            &format!("{:.1?}", at.elapsed()),
+            &format!("{:.1?}", apply_started.elapsed()),
         );
         fleet.wait_converged(&revision);
     }
-    let made = (flood.made() - before) as f64 / begun.elapsed().as_secs_f64();
+    let actual_rate = (flood.made() - before) as f64 / started.elapsed().as_secs_f64();
     let slowest = percentile_ms(&times, 100) / 1e3;
     vec![
-        Figure::plain("invalid connections to the peer port", made, "/s")
+        Figure::plain("invalid connections to the peer port", actual_rate, "/s")
             .beside(format!("target {PER_SECOND}, with 1 core for the flood")),
         Figure::under("apply during a connection flood, max", slowest, "s", 2.0)
             .beside(format!("{applies} applies")),

@@ -1,7 +1,7 @@
-//! Fleets in one process: what grows with their size.
+//! Whole fleets in one process, to show how costs and latencies grow with fleet size.
 //!
-//! All nodes share this machine's cores, so a figure of 200 nodes has 200 agents on them; each has a machine of its own
-//! in a real fleet. Nothing is simulated: the clusters are those of agents, over a network of memory.
+//! The nodes run the agent's real cluster code over an in-memory network. Unlike the nodes of a real fleet, they all
+//! share this machine's cores.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::{Duration, Instant};
@@ -14,30 +14,25 @@ use tokio::runtime::Builder;
 
 use crate::figure::{Figure, percentile_ms, progress, told};
 
-/// Nothing may take longer.
 const LIMIT: Duration = Duration::from_secs(240);
-/// Up to so many nodes this machine's cores can gossip at the usual interval.
+/// The largest fleet that this machine's cores can run at the default gossip interval.
 const AT_USUAL_PACE: usize = 200;
-/// The interval of a larger fleet.
+/// The gossip interval of larger fleets.
 const SLOW_PACE: Duration = Duration::from_secs(3);
-/// How long a fleet settles before it is watched.
 const SETTLE: Duration = Duration::from_secs(5);
 
-/// How far apart writes are at least, for each node.
+/// The minimum delay between writes, which is multiplied by the fleet size.
 const BETWEEN_WRITES: Duration = Duration::from_millis(15);
 
-/// How often each thing is done.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Rounds {
-    /// Writes.
     pub(super) writes: u32,
-    /// Processes that are killed, and as many machines that are lost.
+    /// The number of failures of each kind: killed processes and lost machines.
     pub(super) deaths: u32,
-    /// For how many seconds a fleet is watched at rest.
     pub(super) rest_s: u32,
 }
 
-/// What a fleet has to reach.
+/// The p99 limits, in seconds, for replicating a write and for detecting each kind of failure.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Limits {
     pub(super) stored_s: f64,
@@ -45,27 +40,27 @@ pub(super) struct Limits {
     pub(super) gone_s: f64,
 }
 
-/// Measures a fleet of `size`. Without `limits` the figures are there to compare with.
+/// Measures a fleet of `size` nodes. Without `limits`, the results are only informational.
 ///
 /// # Panics
-/// When the fleet does not do what is to be measured.
+/// If the fleet does not reach an expected state in time.
 pub(super) fn measure(
     size: usize,
     rounds: Rounds,
     limits: Option<Limits>,
-    figures: &mut Vec<Figure>,
+    results: &mut Vec<Figure>,
 ) {
     let runtime = Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .build()
         .expect("the runtime starts");
-    let measured = catch_unwind(AssertUnwindSafe(|| {
-        runtime.block_on(measure_all(size, rounds, limits, figures));
+    let outcome = catch_unwind(AssertUnwindSafe(|| {
+        runtime.block_on(measure_all(size, rounds, limits, results));
     }));
-    // Whatever came of it: nothing of the fleet may be left to disturb the next.
+    // Shut down even after a panic, so that no task disturbs the next fleet.
     runtime.shutdown_timeout(Duration::from_secs(10));
-    if let Err(panic) = measured {
+    if let Err(panic) = outcome {
         resume_unwind(panic);
     }
 }
@@ -74,9 +69,9 @@ async fn measure_all(
     size: usize,
     rounds: Rounds,
     limits: Option<Limits>,
-    figures: &mut Vec<Figure>,
+    results: &mut Vec<Figure>,
 ) {
-    let begun = Instant::now();
+    let started = Instant::now();
     let timing = match size > AT_USUAL_PACE {
         true => Timing::from_interval(SLOW_PACE),
         false => Timing::default(),
@@ -84,36 +79,36 @@ async fn measure_all(
     let interval = timing.gossip_interval;
     let mut fleet = MemoryFleet::start(size, timing).await;
     fleet.until_whole(LIMIT).await;
-    let formed = begun.elapsed().as_secs_f64();
-    let formed = Figure::plain(&name(size, "startup convergence"), formed, "s");
-    figures.extend(told(vec![formed.beside(format!(
+    let convergence = started.elapsed().as_secs_f64();
+    let convergence = Figure::plain(&name(size, "startup convergence"), convergence, "s");
+    results.extend(told(vec![convergence.beside(format!(
         "all nodes know each other and agree on the leader; gossip every {interval:?}"
     ))]));
     tokio::time::sleep(SETTLE).await;
-    figures.extend(told(at_rest(&fleet, size, rounds.rest_s).await));
-    figures.extend(told(writes(&fleet, size, rounds.writes, limits).await));
-    figures.extend(told(deaths(&mut fleet, size, rounds.deaths, limits).await));
+    results.extend(told(at_rest(&fleet, size, rounds.rest_s).await));
+    results.extend(told(writes(&fleet, size, rounds.writes, limits).await));
+    results.extend(told(deaths(&mut fleet, size, rounds.deaths, limits).await));
 }
 
-/// What a node costs while nothing happens.
+/// Measures the traffic, CPU usage and memory per idle node.
 async fn at_rest(fleet: &MemoryFleet, size: usize, seconds: u32) -> Vec<Figure> {
-    let this = Process::find(std::process::id()).expect("the current process exists");
-    let (sent, used) = (fleet.network().sent(), this.processor_time());
+    let process = Process::find(std::process::id()).expect("the current process exists");
+    let (sent, cpu_time) = (fleet.network().sent(), process.processor_time());
     tokio::time::sleep(Duration::from_secs(seconds.into())).await;
     let sent = fleet.network().sent() - sent;
-    let used = this.processor_time().saturating_sub(used);
-    let each = |all: f64| all / f64::from(seconds) / size_f64(size);
-    let megabytes = Duration::from_micros(this.resident_bytes()).as_secs_f64() / size_f64(size);
+    let cpu_time = process.processor_time().saturating_sub(cpu_time);
+    let per_node_second = |total: f64| total / f64::from(seconds) / size_f64(size);
+    let megabytes = Duration::from_micros(process.resident_bytes()).as_secs_f64() / size_f64(size);
     vec![
         Figure::plain(
             &name(size, "idle traffic sent per node"),
-            each(Duration::from_micros(sent).as_secs_f64() * 1e3),
+            per_node_second(Duration::from_micros(sent).as_secs_f64() * 1e3),
             "kB/s",
         )
         .beside("without TCP and TLS"),
         Figure::plain(
             &name(size, "idle CPU per node"),
-            each(used.as_secs_f64() * 100.0),
+            per_node_second(cpu_time.as_secs_f64() * 100.0),
             "% of a core",
         ),
         Figure::plain(&name(size, "memory per node"), megabytes, "MB"),
@@ -128,22 +123,22 @@ async fn writes(
 ) -> Vec<Figure> {
     let mut times = Vec::new();
     for round in 1..=rounds {
-        // Not in the wake of the write before, of which everybody tells everybody.
+        // Let the gossip about the previous write subside.
         tokio::time::sleep(BETWEEN_WRITES.mul_f64(size_f64(size))).await;
         let leader = fleet.until_whole(LIMIT).await;
-        let begun = Instant::now();
+        let started = Instant::now();
         let body = format!("# revision {round} of {size} nodes\n");
         let written = match fleet.write(leader, &body).await {
             Ok(written) => written,
-            Err(why) => return vec![Figure::missing(&name(size, "stored by all"), "s", &why)],
+            Err(reason) => return vec![Figure::missing(&name(size, "stored by all"), "s", &reason)],
         };
         fleet.until_stored(written.header.stamp, LIMIT).await;
-        times.push(begun.elapsed());
+        times.push(started.elapsed());
         progress(
             "stored by all",
             round,
             rounds,
-            &format!("{:.1?}", begun.elapsed()),
+            &format!("{:.1?}", started.elapsed()),
         );
     }
     self::times(
@@ -172,12 +167,12 @@ async fn deaths(
     }
     let killed_name = name(size, "killed process detected by all");
     let lost_name = name(size, "lost machine detected by all");
-    let mut all = times(&killed_name, &killed, limits.map(|limits| limits.killed_s));
-    all.extend(times(&lost_name, &lost, limits.map(|limits| limits.gone_s)));
-    all
+    let mut results = times(&killed_name, &killed, limits.map(|limits| limits.killed_s));
+    results.extend(times(&lost_name, &lost, limits.map(|limits| limits.gone_s)));
+    results
 }
 
-/// Who dies next: each fourth time whoever leads.
+/// Returns the node to fail in `round`: the leader in every fourth round, otherwise a follower.
 fn victim(size: usize, leader: usize, round: u32) -> usize {
     let next = |number: usize| number % size + 1;
     if round.is_multiple_of(4) {
@@ -191,17 +186,17 @@ fn victim(size: usize, leader: usize, round: u32) -> usize {
     }
 }
 
-/// Node `victim` dies in the way of `die`, and comes back when all have noticed.
+/// Fails node `victim` with `fail`, and returns the time until all nodes detect the failure. Then restarts the node.
 async fn death(
     fleet: &mut MemoryFleet,
     victim: usize,
-    die: impl FnOnce(&mut MemoryFleet, usize) -> NodeId,
+    fail: impl FnOnce(&mut MemoryFleet, usize) -> NodeId,
 ) -> Duration {
-    let id = die(fleet, victim);
-    let noticed = fleet.until_noticed(&id, LIMIT).await;
+    let id = fail(fleet, victim);
+    let detection_time = fleet.until_noticed(&id, LIMIT).await;
     fleet.network().heal();
     fleet.start_node(victim).await;
-    noticed
+    detection_time
 }
 
 fn words(times: &[Duration]) -> String {
@@ -210,23 +205,23 @@ fn words(times: &[Duration]) -> String {
         .map_or_else(String::new, |last| format!("{last:.1?}"))
 }
 
-/// The median and the 99th percentile of `times`, which must stay under the limit if there is one.
+/// Returns the p50 and p99 of `times`. The limit, if any, applies to the p99.
 pub(super) fn times(name: &str, times: &[Duration], limit_s: Option<f64>) -> Vec<Figure> {
-    let of = |percent| percentile_ms(times, percent) / 1e3;
+    let percentile_s = |percent| percentile_ms(times, percent) / 1e3;
     let (p50, p99) = (format!("{name}, p50"), format!("{name}, p99"));
-    let most = format!("max {:.2} s", of(100));
+    let max = format!("max {:.2} s", percentile_s(100));
     let p99 = match limit_s {
-        Some(limit) => Figure::under(&p99, of(99), "s", limit),
-        None => Figure::plain(&p99, of(99), "s"),
+        Some(limit) => Figure::under(&p99, percentile_s(99), "s", limit),
+        None => Figure::plain(&p99, percentile_s(99), "s"),
     };
     vec![
-        Figure::plain(&p50, of(50), "s").beside(format!("{} rounds", times.len())),
-        p99.beside(most),
+        Figure::plain(&p50, percentile_s(50), "s").beside(format!("{} rounds", times.len())),
+        p99.beside(max),
     ]
 }
 
-fn name(size: usize, what: &str) -> String {
-    format!("{size} nodes: {what}")
+fn name(size: usize, label: &str) -> String {
+    format!("{size} nodes: {label}")
 }
 
 fn size_f64(size: usize) -> f64 {

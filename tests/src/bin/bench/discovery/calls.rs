@@ -1,4 +1,4 @@
-//! How often EC2 is asked, by a small fleet and by a large one.
+//! Compares the EC2 API call rates of a small and a large fleet.
 
 use std::time::{Duration, Instant};
 
@@ -10,43 +10,42 @@ use crate::figure::Figure;
 use crate::neighbours;
 use crate::reloads::{count, pass};
 
-/// Instances that there are.
 const INSTANCES: usize = 20;
-/// Nodes of the small fleet.
 const SMALL: u8 = 3;
-/// Nodes of the large one: the first number that this machine bears.
+/// Sizes to try for the large fleet. The first one that this machine can run is used.
 const LARGE: [u8; 2] = [50, 20];
-/// How long a large fleet may take to meet, and to serve.
+/// How long a fleet may take to form, and then to apply the discovered servers.
 const LIMIT: Duration = Duration::from_secs(180);
-/// The pauses between polls differ by up to a tenth each, by chance; over many that comes to far less than this.
+/// The allowed excess of the large fleet's rate. Each poll interval has up to 10% jitter, which averages out to far
+/// less than this.
 const BY_CHANCE: f64 = 0.05;
 
-/// Counts the calls of `seconds` in each fleet, which polls each second.
+/// Counts each fleet's calls for `seconds`, with a poll interval of 1 s.
 pub(super) fn measure(seconds: u32) -> Vec<Figure> {
-    measured(seconds).unwrap_or_else(|why| {
+    measured(seconds).unwrap_or_else(|reason| {
         let name = "EC2 calls of a large fleet relative to a small one";
-        vec![Figure::missing(name, "times", &why)]
+        vec![Figure::missing(name, "times", &reason)]
     })
 }
 
 fn measured(seconds: u32) -> Result<Vec<Figure>, String> {
     let small = calls_a_minute(SMALL, seconds)?;
-    let mut why = String::new();
+    let mut last_error = String::new();
     for nodes in LARGE {
         match calls_a_minute(nodes, seconds) {
-            Ok(large) => return Ok(figures(small, nodes, large, &why)),
-            Err(reason) => why = reason,
+            Ok(large) => return Ok(figures(small, nodes, large, &last_error)),
+            Err(error) => last_error = error,
         }
     }
-    Err(why)
+    Err(last_error)
 }
 
-fn figures(small: f64, nodes: u8, large: f64, why: &str) -> Vec<Figure> {
+fn figures(small: f64, nodes: u8, large: f64, note: &str) -> Vec<Figure> {
     let name = |nodes| format!("EC2 calls per minute, {nodes} nodes, 1 s poll interval");
     let ratio = format!("EC2 calls of {nodes} nodes relative to {SMALL}");
     vec![
         Figure::plain(&name(SMALL), small, "calls"),
-        Figure::plain(&name(nodes), large, "calls").beside(why),
+        Figure::plain(&name(nodes), large, "calls").beside(note),
         Figure::under(&ratio, large / small, "times", 1.0 + BY_CHANCE)
             .beside("expected to be equal, apart from up to 10% jitter per poll"),
     ]
@@ -55,18 +54,18 @@ fn figures(small: f64, nodes: u8, large: f64, why: &str) -> Vec<Figure> {
 fn calls_a_minute(nodes: u8, seconds: u32) -> Result<f64, String> {
     eprintln!("counting EC2 calls of {nodes} nodes");
     let fleet = Fleet::builder().nodes(nodes).prepare();
-    let (instances, gate) = cloudy::many(&fleet, INSTANCES);
-    let fleet = cloudy::start(fleet, &gate);
+    let (instances, proxy) = cloudy::many(&fleet, INSTANCES);
+    let fleet = cloudy::start(fleet, &proxy);
     until("formed a fleet", nodes, &fleet, |status| {
         let live = status
             .nodes
             .iter()
             .filter(|node| node.liveness() == Liveness::Live);
-        let leads = status
+        let leader = status
             .leadership
             .as_ref()
-            .map(|known| known.leader.as_str());
-        leads.is_some_and(|leader| !leader.is_empty()) && live.count() == usize::from(nodes)
+            .map(|leadership| leadership.leader.as_str());
+        leader.is_some_and(|leader| !leader.is_empty()) && live.count() == usize::from(nodes)
     })?;
     fleet.apply(1, &cloudy::spec());
     until("applied the discovered servers", nodes, &fleet, |status| {
@@ -75,26 +74,27 @@ fn calls_a_minute(nodes: u8, seconds: u32) -> Result<f64, String> {
             let state = node.endpoints.as_ref();
             state.map(|state| state.applied_revision.clone())
         };
-        let has_it = |node: &v1::NodeStatus| applied(node).as_deref() == newest;
-        newest.is_some_and(|newest| !newest.is_empty()) && status.nodes.iter().all(has_it)
+        let is_current = |node: &v1::NodeStatus| applied(node).as_deref() == newest;
+        newest.is_some_and(|newest| !newest.is_empty()) && status.nodes.iter().all(is_current)
     })?;
-    let (from, begun) = (gate.calls().len(), Instant::now());
+    let (calls_before, started) = (proxy.calls().len(), Instant::now());
     pass(Duration::from_secs(seconds.into()));
-    let (calls, passed) = (gate.calls().len() - from, begun.elapsed());
-    // Before the fleet, whose network they are in: a gate that goes later waits for a last connection that cannot come.
-    drop((instances, gate));
-    Ok(count(calls as u64) / passed.as_secs_f64() * 60.0)
+    let (calls, elapsed) = (proxy.calls().len() - calls_before, started.elapsed());
+    // Drop these before the fleet, whose network they use. Otherwise the proxy would wait for a final connection that
+    // cannot arrive.
+    drop((instances, proxy));
+    Ok(count(calls as u64) / elapsed.as_secs_f64() * 60.0)
 }
 
-/// Waits until the first node's status says that all nodes have `done` something.
+/// Waits until node 1's status satisfies `condition`. `goal` describes the condition for the timeout error.
 fn until(
-    done: &str,
+    goal: &str,
     nodes: u8,
     fleet: &Fleet,
     condition: impl Fn(&v1::FleetStatus) -> bool,
 ) -> Result<(), String> {
-    let begun = Instant::now();
-    while begun.elapsed() < LIMIT {
+    let started = Instant::now();
+    while started.elapsed() < LIMIT {
         if fleet.status_of(1).is_ok_and(|status| condition(&status)) {
             return Ok(());
         }
@@ -103,6 +103,6 @@ fn until(
     let remedy = neighbours::remedy_for(nodes).map(|remedy| format!("; {remedy}"));
     let remedy = remedy.unwrap_or_default();
     Err(format!(
-        "{nodes} nodes had not {done} within {LIMIT:?}{remedy}"
+        "{nodes} nodes had not {goal} within {LIMIT:?}{remedy}"
     ))
 }

@@ -1,7 +1,7 @@
-//! From a container's start to served by all three nodes.
+//! The time from a container's start until all three nodes serve it.
 //!
-//! The engine is on a node that does not lead, so that what it has goes the long way: told to the leader, written, and
-//! given to all. How long the engine takes to start a container is its own affair: the clock starts with its event.
+//! Docker runs on a follower, so each change takes the longest path: it is reported to the leader, written and
+//! replicated. The clock starts at Docker's `start` event, which excludes Docker's own startup time.
 
 use std::process::Command;
 use std::time::Duration;
@@ -14,21 +14,21 @@ use super::arrival::{Awaited, figures};
 use crate::figure::{Figure, progress};
 use crate::reloads::pass;
 
-/// By which the agent knows them.
+/// The labels by which the agent discovers the containers.
 const LABELS: [&str; 1] = ["hafleet.backend=app"];
-/// Time between two changes, so that each comes to a fleet at rest.
+/// The delay that lets the fleet become idle between changes.
 const APART: Duration = Duration::from_millis(1500);
 
-/// Starts `rounds` containers, one after the other.
+/// Starts `rounds` containers sequentially.
 pub(super) fn measure(rounds: u32) -> Vec<Figure> {
     let name = "container start until served by all nodes";
     match times(rounds) {
         Ok(times) => figures(name, &times, 1000.0, "from Docker's start event"),
-        Err(why) => vec![Figure::missing(name, "ms", &why)],
+        Err(reason) => vec![Figure::missing(name, "ms", &reason)],
     }
 }
 
-/// Two containers at most run at once: the new one, and one that stays.
+/// Returns the latency of each round. At most two containers run concurrently: the new one and a permanent one.
 fn times(rounds: u32) -> Result<Vec<Duration>, String> {
     let mut fleet = Fleet::builder().start();
     let host = fleet.follower();
@@ -43,21 +43,21 @@ fn times(rounds: u32) -> Result<Vec<Duration>, String> {
         ip.args(["route", "add", CONTAINERS, "via", &gateway]);
         fleet.node(number).namespace().output(&mut ip);
     }
-    // Of two servers one goes in each round, which is not so many that it has to be confirmed.
+    // Each round removes one of two servers. The high `max_shrink` lets that pass without confirmation.
     fleet.apply(1, &spec_of("docker: { port: 80 }", &["max_shrink: 90"]));
     let mut times = Vec::new();
     for round in 0..=rounds {
         let name = format!("c{round}");
-        let awaited = Awaited::on_all(&fleet, &name);
+        let poller = Awaited::on_all(&fleet, &name);
         docker.run(&name, &LABELS);
-        let last = awaited.last()?;
-        let time = last.wall.duration_since(docker.started_at(&name));
-        // The first is the one that stays.
+        let served = poller.last()?;
+        let time = served.wall.duration_since(docker.started_at(&name));
+        // Round 0 starts the permanent container.
         if round > 0 {
             let time = time.unwrap_or_default();
             times.push(time);
-            let words = format!("{:.0} ms", time.as_secs_f64() * 1e3);
-            progress("container start until served by all nodes", round, rounds, &words);
+            let detail = format!("{:.0} ms", time.as_secs_f64() * 1e3);
+            progress("container start until served by all nodes", round, rounds, &detail);
             docker.remove(&name);
         }
         pass(APART);

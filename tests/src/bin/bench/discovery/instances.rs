@@ -1,8 +1,8 @@
-//! From a change in EC2 to served by all three nodes, beyond the poll interval.
+//! The time from an EC2 change until all three nodes serve it, excluding the poll interval.
 //!
-//! The poll interval is what an operator chooses, so the wait for the next poll does not count: the clock starts when the
-//! first poll after the change reaches EC2, and stops when the last node's HAProxy lets the new instance answer. Each
-//! change is made right after a poll was answered, so that no poll is under way meanwhile which might see it or not.
+//! The operator chooses the poll interval, so the wait for the next poll does not count. The clock starts when the
+//! first poll after the change reaches EC2, and stops when the new instance responds through the last node's HAProxy.
+//! Each change is made directly after a poll completes, so that it cannot race with a poll in flight.
 
 use std::time::{Duration, Instant};
 
@@ -14,78 +14,77 @@ use super::arrival::{Awaited, figures, server};
 use super::cloudy::{self, polls};
 use crate::figure::{Figure, percentile_ms, progress};
 
-/// The port of the first server.
 const FIRST: u16 = 8101;
 
-/// Starts `rounds` instances, one after the other.
+/// Launches `rounds` instances sequentially.
 pub(super) fn measure(rounds: u32) -> Vec<Figure> {
     let name = "EC2 change until served by all nodes, excluding the poll interval";
     match changes(rounds) {
-        Ok(changes) => {
-            let of = |time: fn(&Change) -> Duration| changes.iter().map(time).collect::<Vec<_>>();
-            let answers = of(|change| change.answer);
-            let whole = percentile_ms(&of(|change| change.whole), 50);
-            let [p50, p99] = [50, 99].map(|percent| percentile_ms(&answers, percent));
-            let beside = format!(
+        Ok(timings) => {
+            let durations_of = |time: fn(&Change) -> Duration| timings.iter().map(time).collect::<Vec<_>>();
+            let response_times = durations_of(|timing| timing.answer);
+            let total = percentile_ms(&durations_of(|timing| timing.whole), 50);
+            let [p50, p99] = [50, 99].map(|percent| percentile_ms(&response_times, percent));
+            let note = format!(
                 "includes moto's response time: p50 {p50:.0}, p99 {p99:.0} ms; with the wait for \
-                 the poll (1 s): p50 {whole:.0} ms"
+                 the poll (1 s): p50 {total:.0} ms"
             );
-            figures(name, &of(|change| change.beyond), 500.0, &beside)
+            figures(name, &durations_of(|timing| timing.beyond), 500.0, &note)
         }
-        Err(why) => vec![Figure::missing(name, "ms", &why)],
+        Err(reason) => vec![Figure::missing(name, "ms", &reason)],
     }
 }
 
-/// What one change took.
 struct Change {
-    /// From the next poll to served by all.
+    /// The time from the next poll until all nodes serve the instance.
     beyond: Duration,
-    /// The poll's answer.
+    /// EC2's response time for that poll.
     answer: Duration,
-    /// From the change to served by all.
+    /// The time from the change until all nodes serve the instance.
     whole: Duration,
 }
 
-/// Each round starts an instance; all before it have a weight of 0 by then, so that the first answer is the new one's.
+/// Launches one instance per round. Earlier instances have weight 0 by then, so the first response comes from the new
+/// one.
 fn changes(rounds: u32) -> Result<Vec<Change>, String> {
     let fleet = Fleet::builder().prepare();
     let cloud = cloudy::cloud(&fleet);
     let fleet = cloudy::start(fleet, cloud.gate());
     fleet.wait_formed();
     let group = fleet.outside().run(|| cloud.add_group("web"));
-    let (mut servers, mut before) = (Vec::new(), None::<String>);
+    let (mut servers, mut previous_id) = (Vec::new(), None::<String>);
     fleet.apply(1, &cloudy::spec());
-    let mut changes = Vec::new();
+    let mut timings = Vec::new();
     for (round, port) in (0..=rounds).zip(FIRST..) {
         let (server, name) = server(&fleet, port);
         servers.push(server);
-        if let Some(before) = before {
+        if let Some(previous_id) = previous_id {
             answered(cloud.gate());
-            fleet.outside().run(|| cloud.change(&before, "weight", "0"));
+            fleet.outside().run(|| cloud.change(&previous_id, "weight", "0"));
             answered(cloud.gate());
         }
-        let awaited = Awaited::on_all(&fleet, &name);
+        let poller = Awaited::on_all(&fleet, &name);
         answered(cloud.gate());
         let changed = Instant::now();
-        before = Some(add(&fleet, &cloud, &group, port));
+        previous_id = Some(add(&fleet, &cloud, &group, port));
         let added = Instant::now();
-        let last = awaited.last()?;
+        let served = poller.last()?;
         let poll = polls(cloud.gate());
         let poll = poll.into_iter().find(|(poll, _)| poll.at >= added);
-        let (poll, answer) = poll.ok_or("the instance was served before EC2 was polled")?;
-        let beyond = last.at.saturating_duration_since(poll.at);
-        // The first is the first that the fleet ever finds.
+        let (poll, ec2_response) = poll.ok_or("the instance was served before EC2 was polled")?;
+        let since_poll = served.at.saturating_duration_since(poll.at);
+        // Round 0 is the fleet's initial discovery, and is not measured.
         if round > 0 {
-            changes.push(Change {
-                beyond,
-                answer,
-                whole: last.at - changed,
+            timings.push(Change {
+                beyond: since_poll,
+                answer: ec2_response,
+                whole: served.at - changed,
             });
-            let words = format!("{:.0} ms", beyond.as_secs_f64() * 1e3);
-            progress("instance launch until served by all nodes", round, rounds, &words);
+            let detail = format!("{:.0} ms", since_poll.as_secs_f64() * 1e3);
+            progress("instance launch until served by all nodes", round, rounds, &detail);
         }
     }
-    Ok(changes)
+    Ok(timings)
 }
 
 fn add(fleet: &Fleet, cloud: &Cloud, group: &str, port: u16) -> String {
@@ -94,11 +93,11 @@ fn add(fleet: &Fleet, cloud: &Cloud, group: &str, port: u16) -> String {
     fleet.outside().run(|| cloud.add(group, &tags))
 }
 
-/// Waits until another poll has been answered.
-fn answered(gate: &Gate) {
-    let before = polls(gate).len();
+/// Waits until the next poll completes.
+fn answered(proxy: &Gate) {
+    let before = polls(proxy).len();
     wait_for("EC2 is polled", PATIENCE, || {
-        let now = polls(gate).len();
+        let now = polls(proxy).len();
         (now > before).then_some(()).ok_or("no new poll has completed")
     });
 }

@@ -1,4 +1,4 @@
-//! From a key written in etcd to served by all three nodes.
+//! The time from an etcd write until all three nodes serve the new server.
 
 use std::time::{Duration, Instant};
 
@@ -10,21 +10,20 @@ use super::arrival::{Awaited, figures, server};
 use crate::figure::{Figure, progress};
 use crate::reloads::pass;
 
-/// The port of the first server.
 const FIRST: u16 = 8101;
-/// Time between two changes, so that each comes to a fleet at rest.
+/// The delay that lets the fleet become idle between changes.
 const APART: Duration = Duration::from_secs(1);
 
-/// Writes `rounds` keys, one after the other.
+/// Writes `rounds` keys sequentially.
 pub(super) fn measure(rounds: u32) -> Vec<Figure> {
     let name = "etcd write until served by all nodes";
     match times(rounds) {
         Ok(times) => figures(name, &times, 1000.0, "includes connecting and writing to etcd"),
-        Err(why) => vec![Figure::missing(name, "ms", &why)],
+        Err(reason) => vec![Figure::missing(name, "ms", &reason)],
     }
 }
 
-/// Each round writes a key; all before it have a weight of 0 by then, so that the first answer is the new one's.
+/// Adds one server per round. Earlier servers have weight 0 by then, so the first response comes from the new one.
 fn times(rounds: u32) -> Result<Vec<Duration>, String> {
     let fleet = Fleet::builder().start();
     let etcd = Etcd::start(fleet.outside(), fleet.outside_address(), fleet.scratch());
@@ -44,15 +43,15 @@ fn times(rounds: u32) -> Result<Vec<Duration>, String> {
             write(port - 1, 0);
         }
         pass(APART);
-        let awaited = Awaited::on_all(&fleet, &name);
-        let begun = Instant::now();
+        let poller = Awaited::on_all(&fleet, &name);
+        let started = Instant::now();
         write(port, 100);
-        let time = awaited.last()?.at.saturating_duration_since(begun);
-        // The first is the first that the fleet ever finds.
+        let time = poller.last()?.at.saturating_duration_since(started);
+        // Round 0 is the fleet's initial discovery, and is not measured.
         if round > 0 {
             times.push(time);
-            let words = format!("{:.0} ms", time.as_secs_f64() * 1e3);
-            progress("etcd write until served by all nodes", round, rounds, &words);
+            let detail = format!("{:.0} ms", time.as_secs_f64() * 1e3);
+            progress("etcd write until served by all nodes", round, rounds, &detail);
         }
     }
     Ok(times)

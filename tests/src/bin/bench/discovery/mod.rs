@@ -1,7 +1,7 @@
-//! Discovery: how soon what a source has is served, what many instances cost, and how often EC2 is asked.
+//! Service discovery: latency, the cost of many instances, and the EC2 call rate.
 //!
-//! A fleet of real agents and HAProxies finds its servers in a real etcd, a real Docker engine, and in moto, which stands
-//! in for EC2. What is measured is what a client sees: a new connection that the new server answers.
+//! Real agents and HAProxies discover servers in a real etcd, a real Docker engine, and moto as a mock EC2. Latency is
+//! measured as a client sees it: until the new server responds on a new connection.
 
 mod arrival;
 mod calls;
@@ -13,14 +13,14 @@ mod many;
 
 use crate::figure::Figure;
 
-/// Measures all; `rounds` gives how often something is done, by how often it is done in full.
-pub(crate) fn measure(rounds: impl Fn(u32) -> u32) -> Vec<Figure> {
+/// Runs the group. `scale` maps a full round count to the count for this run.
+pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Figure> {
     [
-        instances::measure(rounds(50)),
-        keys::measure(rounds(50)),
-        containers::measure(rounds(20)),
-        many::measure(rounds(30)),
-        calls::measure(rounds(60)),
+        instances::measure(scale(50)),
+        keys::measure(scale(50)),
+        containers::measure(scale(20)),
+        many::measure(scale(30)),
+        calls::measure(scale(60)),
     ]
     .concat()
 }

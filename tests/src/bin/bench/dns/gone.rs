@@ -1,4 +1,4 @@
-//! From a node's end to the change without it, accepted by Route53.
+//! The time from a node's failure until Route 53 accepts a change that removes the node.
 
 use std::time::{Duration, Instant};
 
@@ -7,29 +7,30 @@ use hafleet_tests::published::{self, LEASE, Service};
 use super::published::Published;
 use crate::figure::{Figure, percentile_ms, progress};
 
-/// The documented time until a node without a quorum leads.
+/// The documented time until a node becomes leader without a quorum.
 const ELECTION_WITHOUT_QUORUM: Duration = Duration::from_secs(15);
 
-/// So many machines that do not lead are lost, and so many that lead; each is back before the next.
+/// Loses a follower's machine `followers` times and the leader's machine `leaders` times. Each machine returns before
+/// the next round.
 pub(crate) fn machines(followers: u32, leaders: u32) -> Vec<Figure> {
-    let published = Published::start();
-    let what = "follower machine lost";
-    let follower = rounds(&published, what, followers, |number| {
-        machine(&published, published.followers()[number % 2])
+    let fixture = Published::start();
+    let label = "follower machine lost";
+    let follower_times = rounds(&fixture, label, followers, |number| {
+        machine(&fixture, fixture.followers()[number % 2])
     });
-    let leader = rounds(&published, "leader machine lost", leaders, |_| {
-        machine(&published, published.inner.fleet.leader())
+    let leader_times = rounds(&fixture, "leader machine lost", leaders, |_| {
+        machine(&fixture, fixture.inner.fleet.leader())
     });
     [
-        figures("follower machine lost until DNS update", &follower, 2.5),
-        figures("leader machine lost until DNS update", &leader, 4.5),
+        figures("follower machine lost until DNS update", &follower_times, 2.5),
+        figures("leader machine lost until DNS update", &leader_times, 4.5),
     ]
     .concat()
 }
 
 /// Measures the failover when the machines of the leader and of all other nodes but one are lost, so that no quorum remains.
-pub(super) fn quorum(nodes: u8, times: u32) -> Vec<Figure> {
-    let what = format!(
+pub(super) fn quorum(nodes: u8, round_count: u32) -> Vec<Figure> {
+    let label = format!(
         "{} of {nodes} machines lost, including the leader, until DNS update",
         nodes - 1
     );
@@ -41,69 +42,70 @@ pub(super) fn quorum(nodes: u8, times: u32) -> Vec<Figure> {
         published.wait_published(&fleet.numbers());
         published.wait_holder(&[fleet.leader()], 0);
         let survivor = fleet.follower();
-        let (lost, begun) = (fleet.but(&[survivor]), Instant::now());
+        let (lost, started) = (fleet.but(&[survivor]), Instant::now());
         lost.iter().for_each(|node| fleet.unplug(*node));
         published.wait_published(&[survivor]);
-        let took = begun.elapsed();
-        progress(&what, number, times, &format!("{took:.1?}"));
+        let elapsed = started.elapsed();
+        progress(&label, number, round_count, &format!("{elapsed:.1?}"));
         lost.iter().for_each(|node| fleet.plug(*node));
-        took
+        elapsed
     };
-    let durations: Vec<_> = (1..=times).map(round).collect();
+    let durations: Vec<_> = (1..=round_count).map(round).collect();
     figures(
-        &what,
+        &label,
         &durations,
         (LEASE + ELECTION_WITHOUT_QUORUM).as_secs_f64(),
     )
 }
 
-/// So many HAProxies are killed; each is back before the next.
-pub(super) fn haproxies(times: u32) -> Vec<Figure> {
-    let published = Published::start();
-    let killed = rounds(&published, "HAProxy killed", times, |number| {
-        haproxy(&published, number % 3 + 1)
+/// Kills an HAProxy `round_count` times. Each HAProxy is restarted before the next round.
+pub(super) fn haproxies(round_count: u32) -> Vec<Figure> {
+    let fixture = Published::start();
+    let killed = rounds(&fixture, "HAProxy killed", round_count, |number| {
+        haproxy(&fixture, number % 3 + 1)
     });
     figures("HAProxy killed until DNS update", &killed, 1.0)
 }
 
-/// Does something so many times, each when the fleet is well again.
+/// Runs `round` `round_count` times, and lets the fleet recover after each run.
 fn rounds(
-    published: &Published,
-    what: &str,
-    times: u32,
+    fixture: &Published,
+    label: &str,
+    round_count: u32,
     round: impl Fn(usize) -> Duration,
 ) -> Vec<Duration> {
-    let each = (1..=times).map(|number| {
-        let took = round(number as usize);
-        progress(what, number, times, &format!("{took:.1?}"));
-        published.settle();
-        took
+    let durations = (1..=round_count).map(|number| {
+        let elapsed = round(number as usize);
+        progress(label, number, round_count, &format!("{elapsed:.1?}"));
+        fixture.settle();
+        elapsed
     });
-    each.collect()
+    durations.collect()
 }
 
-/// The machine of node `number` is gone, without a word to anybody, until the change was seen.
-fn machine(published: &Published, number: usize) -> Duration {
-    let begun = Instant::now();
-    published.inner.fleet.cut_off(number);
-    let changed = published.wait_without(number, begun);
-    published.inner.fleet.rejoin(number);
-    changed.duration_since(begun)
+/// Disconnects the machine of node `number` silently, and returns the time until the DNS update. Then reconnects the
+/// machine.
+fn machine(fixture: &Published, number: usize) -> Duration {
+    let started = Instant::now();
+    fixture.inner.fleet.cut_off(number);
+    let updated_at = fixture.wait_without(number, started);
+    fixture.inner.fleet.rejoin(number);
+    updated_at.duration_since(started)
 }
 
-fn haproxy(published: &Published, number: usize) -> Duration {
-    let begun = published.break_haproxy(number);
-    let changed = published.wait_without(number, begun);
-    published.mend_haproxy(number);
-    changed.duration_since(begun)
+fn haproxy(fixture: &Published, number: usize) -> Duration {
+    let started = fixture.break_haproxy(number);
+    let updated_at = fixture.wait_without(number, started);
+    fixture.mend_haproxy(number);
+    updated_at.duration_since(started)
 }
 
 fn figures(name: &str, times: &[Duration], limit: f64) -> Vec<Figure> {
-    let of = |percent| percentile_ms(times, percent) / 1e3;
+    let percentile_s = |percent| percentile_ms(times, percent) / 1e3;
     let rounds = format!("{} rounds", times.len());
-    let most = format!("max {:.2} s", of(100));
+    let max = format!("max {:.2} s", percentile_s(100));
     vec![
-        Figure::plain(&format!("{name}, p50"), of(50), "s").beside(rounds),
-        Figure::under(&format!("{name}, p99"), of(99), "s", limit).beside(most),
+        Figure::plain(&format!("{name}, p50"), percentile_s(50), "s").beside(rounds),
+        Figure::under(&format!("{name}, p99"), percentile_s(99), "s", limit).beside(max),
     ]
 }

@@ -1,4 +1,4 @@
-//! How often Route53 is called while nothing happens.
+//! The Route 53 call rate of an idle fleet.
 
 use std::time::{Duration, Instant};
 
@@ -6,20 +6,20 @@ use super::published::Published;
 use crate::figure::Figure;
 use crate::reloads::{count, pass};
 
-/// How long a fleet settles after its name was published.
+/// The delay between publishing the records and counting.
 const SETTLE: Duration = Duration::from_secs(10);
 
-/// Counts the calls of `seconds`.
+/// Counts calls for `seconds`, and extrapolates to an hour.
 pub(super) fn measure(seconds: u32) -> Vec<Figure> {
-    let published = Published::start();
+    let fixture = Published::start();
     pass(SETTLE);
     eprintln!("counting Route 53 calls of an idle fleet for {seconds} s");
-    let calls = || published.inner.witness().calls();
-    let batches = || published.inner.witness().batches().len();
-    let (calls_before, batches_before, begun) = (calls(), batches(), Instant::now());
+    let calls = || fixture.inner.witness().calls();
+    let batches = || fixture.inner.witness().batches().len();
+    let (calls_before, batches_before, started) = (calls(), batches(), Instant::now());
     pass(Duration::from_secs(seconds.into()));
     let (calls, batches) = (calls() - calls_before, batches() - batches_before);
-    let hours = begun.elapsed().as_secs_f64() / 3600.0;
+    let hours = started.elapsed().as_secs_f64() / 3600.0;
     vec![
         Figure::under(
             "Route 53 calls per hour, idle",

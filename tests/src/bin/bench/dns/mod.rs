@@ -1,7 +1,8 @@
-//! Names in DNS: how soon nodes that are gone leave them, and what the rest costs.
+//! DNS failover: the time until failed nodes are removed from DNS records, and the costs of planning and of an idle
+//! fleet.
 //!
-//! A fleet of three real agents and HAProxies publishes one name in a strict moto, whose batches are atomic and exact as
-//! Route53's are. A witness stands between them: what it saw accepted, and when, is what is measured.
+//! Real agents and HAProxies publish one name in moto, patched to apply batches as atomically and strictly as Route 53.
+//! A proxy in front of moto records when each batch is accepted.
 
 pub(crate) mod gone;
 mod idle;
@@ -10,14 +11,14 @@ pub(crate) mod published;
 
 use crate::figure::Figure;
 
-/// Measures all; `rounds` gives how often something is done, by how often it is done in full.
-pub(crate) fn measure(rounds: impl Fn(u32) -> u32) -> Vec<Figure> {
+/// Runs the group. `scale` maps a full round count to the count for this run.
+pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Figure> {
     [
-        plan::measure(rounds(200)),
-        gone::haproxies(rounds(12)),
-        gone::quorum(2, rounds(3)),
-        gone::quorum(3, rounds(3)),
-        idle::measure(rounds(120)),
+        plan::measure(scale(200)),
+        gone::haproxies(scale(12)),
+        gone::quorum(2, scale(3)),
+        gone::quorum(3, scale(3)),
+        idle::measure(scale(120)),
     ]
     .concat()
 }

@@ -1,4 +1,4 @@
-//! What the decision costs in a large fleet: the pure functions, without the fleet and without Route53.
+//! The time to plan DNS changes for a large fleet. Only the pure functions run, without agents or Route 53.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -16,64 +16,65 @@ use crate::figure::{Figure, percentile_ms};
 
 const NODES: u8 = 50;
 const NAMES: usize = 20;
-/// The changes of a batch, and the characters of their values (Amazon Route 53 Developer Guide, "Quotas").
+/// The maximum number of changes per batch, and of characters in their values (Amazon Route 53 Developer Guide,
+/// "Quotas").
 const LIMITS: (usize, usize) = (1000, 32_000);
 
-/// Plans so many times what follows when one of 50 nodes dies that are in 20 names, each with a record set of its own.
-pub(super) fn measure(times: u32) -> Vec<Figure> {
+/// Plans the failure of one of 50 nodes `rounds` times. Each node has its own record set in each of 20 names.
+pub(super) fn measure(rounds: u32) -> Vec<Figure> {
     let names = names();
-    let own = own();
+    let owner = own();
     let zone: Vec<_> = names
         .iter()
-        .flat_map(|name| published(name, &own))
+        .flat_map(|name| published(name, &owner))
         .collect();
     let nodes = nodes(true);
-    let once = || {
-        let begun = Instant::now();
-        let batches = planned(&names, &own, &nodes, &zone);
-        let took = begun.elapsed();
+    let run_round = || {
+        let started = Instant::now();
+        let batches = planned(&names, &owner, &nodes, &zone);
+        let elapsed = started.elapsed();
         let changes: usize = batches
             .iter()
             .flatten()
             .map(|name| name.changes.len())
             .sum();
         assert_eq!(changes, NAMES * 3, "each name loses one record set and replaces its ownership record");
-        took
+        elapsed
     };
-    let all: Vec<_> = (0..times).map(|_| once()).collect();
-    let most = format!("{times} rounds, max {:.2} ms", percentile_ms(&all, 100));
+    let durations: Vec<_> = (0..rounds).map(|_| run_round()).collect();
+    let max = format!("{rounds} rounds, max {:.2} ms", percentile_ms(&durations, 100));
     let name = format!("plan for {NODES} nodes in {NAMES} names, p99");
-    vec![Figure::under(&name, percentile_ms(&all, 99), "ms", 10.0).beside(most)]
+    vec![Figure::under(&name, percentile_ms(&durations, 99), "ms", 10.0).beside(max)]
 }
 
-/// From what is known of the nodes and of the zone to batches behind the fence.
+/// Computes the fenced change batches from the state of the nodes and the zone.
 fn planned(
     names: &[PublishedName],
-    own: &Ownership,
+    owner: &Ownership,
     nodes: &BTreeMap<NodeId, NodeEvidence>,
     zone: &[RecordSet],
 ) -> Vec<Vec<NameChanges>> {
     let highest =
-        plan::highest(|found| found.fleet == own.fleet, zone).expect("the fleet owns names");
+        plan::highest(|record| record.fleet == owner.fleet, zone).expect("the fleet owns names");
     let before = nodes.keys().cloned().collect();
     let mut changes = Vec::new();
     for name in names {
         let in_service = service(nodes, &before, name.min_published);
         let checks = HealthChecks::default();
-        for (name, sets) in wanted(name, &own.fleet, nodes, &in_service, &checks) {
+        for (name, sets) in wanted(name, &owner.fleet, nodes, &in_service, &checks) {
             let present = plan::present(&name, zone);
-            let difference = plan::difference(&name, &present, &sets, &own.fleet);
+            let difference = plan::difference(&name, &present, &sets, &owner.fleet);
             let difference = difference.expect("the name has no foreign records");
-            let next = highest.successor(own.term, &own.leader, 1);
+            let next = highest.successor(owner.term, &owner.leader, 1);
             changes.push(plan::fenced(&name, &present, difference, &next));
         }
     }
     assert_eq!(
-        plan::owned(|found| found.fleet == own.fleet, zone).len(),
+        plan::owned(|found| found.fleet == owner.fleet, zone).len(),
         names.len()
     );
-    let (batches, refused) = plan::batches(changes, LIMITS.0, LIMITS.1);
-    assert_eq!(refused, []);
+    let (batches, rejected) = plan::batches(changes, LIMITS.0, LIMITS.1);
+    assert_eq!(rejected, []);
     batches
 }
 
@@ -98,19 +99,19 @@ fn own() -> Ownership {
     }
 }
 
-/// What the zone has of a name with all nodes in service.
-fn published(name: &PublishedName, own: &Ownership) -> Vec<RecordSet> {
+/// Returns the record sets of `name` when all nodes are in service.
+fn published(name: &PublishedName, owner: &Ownership) -> Vec<RecordSet> {
     let nodes = nodes(false);
     let in_service = service(&nodes, &nodes.keys().cloned().collect(), 1);
     let sets = wanted(
         name,
-        &own.fleet,
+        &owner.fleet,
         &nodes,
         &in_service,
         &HealthChecks::default(),
     );
     let sets = sets.into_values().flatten();
-    sets.chain([own.record(&name.name)]).collect()
+    sets.chain([owner.record(&name.name)]).collect()
 }
 
 fn nodes(is_one_dead: bool) -> BTreeMap<NodeId, NodeEvidence> {

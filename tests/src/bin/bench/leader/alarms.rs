@@ -1,4 +1,4 @@
-//! False alarms: what a fleet concludes from nodes that are slow, and not gone.
+//! A stress test that counts spurious leader and DNS changes when nodes are slow but alive.
 
 use std::time::{Duration, Instant};
 
@@ -11,80 +11,80 @@ use crate::dns::published::Published;
 use crate::figure::{Figure, progress};
 use crate::reloads::{count, pass};
 
-/// What a starved agent gets of one processor.
+/// The CPU limit of a throttled agent, as a percentage of one core.
 const SHARE_PERCENT: u32 = 5;
-/// How often the fleets are looked at.
 const LOOK: Duration = Duration::from_secs(2);
-/// How far apart the nodes of a fleet are that is spread over the world: round trips of 150 ms and more.
+/// The links of a globally distributed fleet: round trips of at least 150 ms, with 2% packet loss.
 const FAR: Distance = Distance {
     delay: Duration::from_millis(75),
     jitter: Duration::from_millis(25),
     lost: 2,
 };
-/// How often an agent stands still, and for how long.
+/// How often an agent is suspended.
 const PAUSES: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// A fleet that is watched.
+/// A fleet and the leaders that its nodes have reported.
 struct Watched {
     published: Published,
-    /// How many batches of its name were applied before.
+    /// The number of DNS batches that were applied before the test.
     batches: usize,
-    /// Who led in which term, one after the other.
+    /// The reported leaders and their terms, in order.
     leaders: Vec<(String, u64)>,
-    /// Looks at which a node answered.
+    /// The number of successful status requests.
     looks: u32,
 }
 
-/// Four fleets of three agents that publish their nodes, for so long with all cores busy. In one of them each agent has no more
-/// than 5 % of a core besides, one has a bad network, and in one agents stand still: what each has to bear is harder than either
-/// hardship alone.
+/// Runs four three-node fleets that publish DNS records for `seconds`, with all cores busy.
+///
+/// Three of them have a further fault: agents limited to 5% of a core, a slow and lossy network, or agents that are
+/// periodically suspended. Each combination is harsher than either fault alone.
 pub(super) fn measure(seconds: u32) -> Vec<Figure> {
-    let time = Duration::from_secs(seconds.into());
-    let [mut busy, mut starved, mut far, mut paused] = [(); 4].map(|()| Watched::start());
-    let paths = spread(&far.published.inner.fleet, FAR);
-    let how = {
-        let agents = starved.published.inner.fleet.numbers().into_iter();
+    let duration = Duration::from_secs(seconds.into());
+    let [mut busy, mut throttled, mut distant, mut paused] = [(); 4].map(|()| Watched::start());
+    let links = spread(&distant.published.inner.fleet, FAR);
+    let throttle_method = {
+        let agents = throttled.published.inner.fleet.numbers().into_iter();
         let agents =
-            agents.map(|number| starved.published.inner.fleet.node(number).agent_process());
+            agents.map(|number| throttled.published.inner.fleet.node(number).agent_process());
         let limit = Starved::limit(agents.collect(), SHARE_PERCENT);
         let _busy = Busy::all_processors();
-        watch([&mut busy, &mut starved, &mut far], &mut paused, time);
+        watch([&mut busy, &mut throttled, &mut distant], &mut paused, duration);
         limit.how()
     };
-    drop(paths);
-    // What counts is what has happened until all is well again.
-    for watched in [&busy, &starved, &far, &paused] {
-        watched.published.settle();
+    drop(links);
+    // Include the changes that happen while the fleets recover.
+    for monitored in [&busy, &throttled, &distant, &paused] {
+        monitored.published.settle();
     }
-    let with_share = format!("and each agent limited to {SHARE_PERCENT}% of a core");
+    let cpu_limit = format!("and each agent limited to {SHARE_PERCENT}% of a core");
     [
-        busy.figures("all cores busy", time, "three agents"),
-        starved.figures(&format!("all cores busy {with_share}"), time, how),
-        far.figures(
+        busy.figures("all cores busy", duration, "three agents"),
+        throttled.figures(&format!("all cores busy {cpu_limit}"), duration, throttle_method),
+        distant.figures(
             "all cores busy, 150 ms round trips and 2% packet loss",
-            time,
+            duration,
             "jitter of 50 ms",
         ),
         paused.figures(
             "all cores busy, one agent paused for 1 s every 10 s",
-            time,
+            duration,
             "agents paused in rotation",
         ),
     ]
     .concat()
 }
 
-/// Looks at the fleets for so long; the agents of `paused` stand still now and then.
-fn watch(mut fleets: [&mut Watched; 3], paused: &mut Watched, time: Duration) {
-    let begun = Instant::now();
+/// Polls the fleets for `duration`, and periodically suspends an agent of `paused`.
+fn watch(mut fleets: [&mut Watched; 3], paused: &mut Watched, duration: Duration) {
+    let started = Instant::now();
     let mut pauses = 0;
-    while begun.elapsed() < time {
+    while started.elapsed() < duration {
         for fleet in &mut fleets {
             fleet.look();
         }
         paused.look();
-        if begun.elapsed() > PAUSES * pauses {
+        if started.elapsed() > PAUSES * pauses {
             let number = pauses as usize % 3 + 1;
             pauses += 1;
             paused.published.inner.fleet.stop(number);
@@ -93,9 +93,9 @@ fn watch(mut fleets: [&mut Watched; 3], paused: &mut Watched, time: Duration) {
         }
         let changes: usize = fleets.iter().map(|fleet| fleet.changes()).sum();
         let changes = changes + paused.changes();
-        let last = format!("{changes} leader changes");
-        let (done, of) = (begun.elapsed().min(time).as_secs(), time.as_secs());
-        progress("seconds of stress", step(done), step(of), &last);
+        let detail = format!("{changes} leader changes");
+        let (done, total) = (started.elapsed().min(duration).as_secs(), duration.as_secs());
+        progress("seconds of stress", step(done), step(total), &detail);
         pass(LOOK);
     }
 }
@@ -106,22 +106,22 @@ fn step(seconds: u64) -> u32 {
 
 impl Watched {
     fn start() -> Self {
-        let mut watched = Self {
+        let mut monitored = Self {
             published: Published::start(),
             batches: 0,
             leaders: Vec::new(),
             looks: 0,
         };
-        watched.batches = watched.applied();
-        watched.look();
-        watched
+        monitored.batches = monitored.applied();
+        monitored.look();
+        monitored
     }
 
-    /// How many batches of its name were applied.
+    /// Returns the number of applied batches that set the published addresses.
     fn applied(&self) -> usize {
         let batches = self.published.inner.witness().batches().into_iter();
-        let of_nodes = batches.filter(|batch| batch.is_applied && batch.addresses(NAME).is_some());
-        of_nodes.count()
+        let address_batches = batches.filter(|batch| batch.is_applied && batch.addresses(NAME).is_some());
+        address_batches.count()
     }
 
     fn look(&mut self) {
@@ -130,36 +130,35 @@ impl Watched {
         for status in statuses.filter_map(|number| fleet.status_of(number).ok()) {
             self.looks += 1;
             let leadership = status.leadership.unwrap_or_default();
-            let found = (leadership.leader, leadership.term);
-            if self.leaders.last() != Some(&found) {
-                self.leaders.push(found);
+            let current = (leadership.leader, leadership.term);
+            if self.leaders.last() != Some(&current) {
+                self.leaders.push(current);
             }
         }
     }
 
-    /// How often another led than before.
     fn changes(&self) -> usize {
         self.leaders.len().saturating_sub(1)
     }
 
-    fn figures(&self, what: &str, time: Duration, how: &str) -> Vec<Figure> {
-        let of = |name: &str| format!("{what}, {} s: {name}", time.as_secs());
-        let number = |value: usize| count(value as u64);
+    fn figures(&self, label: &str, duration: Duration, conditions: &str) -> Vec<Figure> {
+        let row_name = |name: &str| format!("{label}, {} s: {name}", duration.as_secs());
+        let as_f64 = |value: usize| count(value as u64);
         if self.looks == 0 {
-            let name = of("leader changes");
+            let name = row_name("leader changes");
             return vec![Figure::missing(&name, "changes", "no agent responded")];
         }
         let batches = self.applied() - self.batches;
-        let leaders = format!("{} status responses, {how}: {:?}", self.looks, self.leaders);
+        let leaders = format!("{} status responses, {conditions}: {:?}", self.looks, self.leaders);
         vec![
             Figure::exactly(
-                &of("leader changes"),
-                number(self.changes()),
+                &row_name("leader changes"),
+                as_f64(self.changes()),
                 "changes",
                 0.0,
             )
             .beside(leaders),
-            Figure::exactly(&of("DNS changes"), number(batches), "changes", 0.0),
+            Figure::exactly(&row_name("DNS changes"), as_f64(batches), "changes", 0.0),
         ]
     }
 }

@@ -1,4 +1,5 @@
-//! The leader's end: how soon another leads and names in DNS have changed, and that nobody who is slow is replaced.
+//! Leader failover: the time until a new leader accepts writes and updates DNS, and a check that slow leaders are not
+//! replaced.
 
 mod alarms;
 mod ended;
@@ -6,11 +7,11 @@ mod ended;
 use crate::dns::gone;
 use crate::figure::{Figure, told};
 
-/// Measures; `rounds` gives how often something is done, by how often it is done in full, and `alarms_s` for how many seconds
-/// fleets under hardship are watched.
-pub(crate) fn measure(rounds: impl Fn(u32) -> u32, alarms_s: u32) -> Vec<Figure> {
-    let mut figures = told(ended::measure(rounds(20)));
-    figures.extend(told(gone::machines(rounds(12), rounds(8))));
-    figures.extend(told(alarms::measure(rounds(alarms_s))));
-    figures
+/// Runs the part. `scale` maps a full round count to the count for this run, and `alarms_s` is the duration of the
+/// stress test in seconds.
+pub(crate) fn measure(scale: impl Fn(u32) -> u32, alarms_s: u32) -> Vec<Figure> {
+    let mut results = told(ended::measure(scale(20)));
+    results.extend(told(gone::machines(scale(12), scale(8))));
+    results.extend(told(alarms::measure(scale(alarms_s))));
+    results
 }

@@ -1,6 +1,6 @@
-//! What a measurement asks of the helper that drives HAProxy, and the connection to it.
+//! The protocol between a benchmark and the helper process that drives HAProxy.
 //!
-//! One question and one answer a line, in JSON, over the helper's input and output.
+//! Each request and response is one line of JSON on the helper's standard input or output.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::SocketAddr;
@@ -14,59 +14,55 @@ use serde::{Deserialize, Serialize};
 
 use super::HELPER;
 
-/// What is asked.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Ask {
-    /// Take hold of the directory.
+    /// Opens the directory that holds HAProxy's files.
     Open { home: PathBuf },
-    /// Bring HAProxy to a spec.
+    /// Applies a spec.
     Apply { spec: String },
-    /// The same, until a request to `address` is answered with a body of `body`.
+    /// Applies a spec, and waits until a request to `address` returns `body`.
     Served {
         spec: String,
         address: SocketAddr,
         body: String,
     },
-    /// Bring HAProxy to a spec with one server in drain.
+    /// Applies a spec with one server in the drain state.
     Drain {
         spec: String,
         backend: String,
         server: String,
     },
-    /// Render and plan a spec again and again.
+    /// Renders and plans a spec `rounds` times.
     Plan { spec: String, rounds: u32 },
-    /// Serve so many certificates on one bind, and replace one of them again and again.
+    /// Serves `certificates` certificates on one bind, and replaces one of them `rounds` times.
     Certificates { certificates: u32, rounds: u32 },
-    /// End HAProxy.
+    /// Stops HAProxy.
     Stop,
 }
 
-/// What is answered.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Answer {
-    /// It is taken hold of.
     Opened,
-    /// What an apply did, and how long it took; up to the first answer, if one was waited for.
+    /// The outcome and duration of an apply. `served` is the time until the expected response, if the request specified
+    /// one.
     Done {
         change: Change,
         reason: String,
         took: Duration,
         served: Option<Duration>,
     },
-    /// How long it took to render and to plan, each round.
+    /// The rendering and planning times of each round.
     Planned {
         change: Change,
         times: Vec<(Duration, Duration)>,
     },
-    /// How long it took to replace a certificate, each round.
+    /// The certificate replacement time of each round.
     Replaced { times: Vec<Duration> },
-    /// HAProxy was ended.
     Stopped,
-    /// It could not be done.
     Refused { words: String },
 }
 
-/// An apply that was done.
+/// The outcome and timing of a successful apply.
 #[derive(Debug)]
 pub(crate) struct Applied {
     pub(crate) change: Change,
@@ -75,7 +71,8 @@ pub(crate) struct Applied {
     pub(crate) served: Duration,
 }
 
-/// A helper at work in a namespace. It ends when it is dropped; its HAProxy ends with the namespace.
+/// A helper process in a network namespace. Dropping it kills the process; its HAProxy runs until the namespace is
+/// removed.
 #[derive(Debug)]
 pub(crate) struct Helper {
     child: Child,
@@ -84,10 +81,9 @@ pub(crate) struct Helper {
 }
 
 impl Helper {
-    /// Starts one.
     pub(crate) fn start(namespace: &Namespace) -> Self {
-        let own = std::env::current_exe().expect("the current executable has a path");
-        let mut command = Command::new(own);
+        let executable = std::env::current_exe().expect("the current executable has a path");
+        let mut command = Command::new(executable);
         command
             .arg(HELPER)
             .stdin(Stdio::piped())
@@ -102,9 +98,9 @@ impl Helper {
         }
     }
 
-    /// Asks, and waits for the answer.
-    pub(crate) fn ask(&mut self, ask: &Ask) -> Answer {
-        let mut line = serde_json::to_string(ask).expect("the request is serializable");
+    /// Sends `request`, and waits for the response.
+    pub(crate) fn ask(&mut self, request: &Ask) -> Answer {
+        let mut line = serde_json::to_string(request).expect("the request is serializable");
         line.push('\n');
         self.input
             .write_all(line.as_bytes())
@@ -116,18 +112,18 @@ impl Helper {
         serde_json::from_str(&line).expect("the helper's response is valid")
     }
 
-    /// Asks for an apply, which can be refused.
-    pub(crate) fn apply(&mut self, ask: &Ask) -> Result<Applied, String> {
-        match self.ask(ask) {
+    /// Sends a request that applies a spec, and returns the outcome or the helper's error message.
+    pub(crate) fn apply(&mut self, request: &Ask) -> Result<Applied, String> {
+        match self.ask(request) {
             Answer::Done {
                 change,
                 reason,
-                took,
+                took: elapsed,
                 served,
             } => Ok(Applied {
                 change,
                 reason,
-                took,
+                took: elapsed,
                 served: served.unwrap_or_default(),
             }),
             Answer::Refused { words } => Err(words),

@@ -1,4 +1,4 @@
-//! A certificate that is replaced while many others are served.
+//! How the time to replace a certificate depends on the number of certificates on the bind.
 
 use super::call::{Answer, Ask};
 use super::site::Site;
@@ -8,32 +8,32 @@ const NAME: &str = "time to replace one of 1,000 certificates, relative to one o
 
 /// Replaces one of 1,000 certificates of a bind, and one of 10, `rounds` times each.
 pub(crate) fn measure(rounds: u32) -> Vec<Figure> {
-    let figures = ratio(rounds);
-    figures.unwrap_or_else(|why| vec![Figure::missing(NAME, "times", &why)])
+    let results = ratio(rounds);
+    results.unwrap_or_else(|reason| vec![Figure::missing(NAME, "times", &reason)])
 }
 
 fn ratio(rounds: u32) -> Result<Vec<Figure>, String> {
     let [few, many] = [10, 1_000].map(|count| replaced(count, rounds));
     let (few, many) = (few?, many?);
-    let words = |times: &[_]| {
+    let describe = |times: &[_]| {
         let [p50, p99] = [50, 99].map(|percent| percentile_ms(times, percent));
         format!("{p50:.1} ms, p99 {p99:.1} ms")
     };
     let ratio = percentile_ms(&many, 50) / percentile_ms(&few, 50);
-    let beside = format!(
+    let note = format!(
         "1,000: {}; 10: {}; {rounds} rounds each",
-        words(&many),
-        words(&few)
+        describe(&many),
+        describe(&few)
     );
     Ok(vec![
-        Figure::under(NAME, ratio, "times", 1.2).beside(beside),
+        Figure::under(NAME, ratio, "times", 1.2).beside(note),
     ])
 }
 
 fn replaced(certificates: u32, rounds: u32) -> Result<Vec<std::time::Duration>, String> {
     eprintln!("a bind with {certificates} certificates");
-    let site = Site::new();
-    let mut helper = site.helper()?;
+    let testbed = Site::new();
+    let mut helper = testbed.helper()?;
     match helper.ask(&Ask::Certificates {
         certificates,
         rounds,

@@ -1,4 +1,4 @@
-//! A server that is drained and removed while it has requests under way.
+//! Requests lost when a server with requests in flight is drained and removed.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -16,94 +16,92 @@ use super::site::{Site, TRAFFIC_PORT};
 use crate::figure::Figure;
 use crate::reloads::count;
 
-/// Requests under way when the server is drained.
+/// The number of requests in flight when the drain starts.
 const UNDER_WAY: u64 = 500;
-/// Requests that come after that.
+/// The number of requests sent after the drain, and again after the removal.
 const AFTER: u64 = 50;
-/// How long the server takes for each.
+/// The response time of the server that is drained.
 const WORK: Duration = Duration::from_secs(3);
-/// How long a request may take.
 const LIMIT: Duration = Duration::from_secs(15);
 
 const LEAVING: ([u8; 4], u16) = ([127, 0, 0, 1], 9002);
 const STAYING: ([u8; 4], u16) = ([127, 0, 0, 1], 9003);
 
-/// Drains one server.
 pub(crate) fn measure() -> Vec<Figure> {
     let name = format!("requests lost while draining and removing a server with {UNDER_WAY} in flight");
     match drained() {
-        Ok((lost, beside)) => {
-            vec![Figure::exactly(&name, count(lost), "of all", 0.0).beside(beside)]
+        Ok((lost, note)) => {
+            vec![Figure::exactly(&name, count(lost), "of all", 0.0).beside(note)]
         }
-        Err(why) => vec![Figure::missing(&name, "of all", &why)],
+        Err(reason) => vec![Figure::missing(&name, "of all", &reason)],
     }
 }
 
-/// Requests that were lost, and words on all.
+/// Returns the number of lost requests, and a breakdown by phase.
 fn drained() -> Result<(u64, String), String> {
     eprintln!("draining a server with {UNDER_WAY} requests in flight");
     allow_many_files();
-    let site = Site::new();
-    let _leaving = Backend::slow(&site.node, LEAVING.into(), "leaving", WORK);
-    let _staying = Backend::start(&site.node, STAYING.into(), "staying");
-    let mut helper = site.helper()?;
-    let both = spec(&[
+    let testbed = Site::new();
+    let _leaving = Backend::slow(&testbed.node, LEAVING.into(), "leaving", WORK);
+    let _staying = Backend::start(&testbed.node, STAYING.into(), "staying");
+    let mut helper = testbed.helper()?;
+    let initial_spec = spec(&[
         ("leaving", LEAVING.into(), 100),
         ("staying", STAYING.into(), 0),
     ]);
-    let spread = spec(&[
+    let draining_spec = spec(&[
         ("leaving", LEAVING.into(), 100),
         ("staying", STAYING.into(), 100),
     ]);
-    let one = spec(&[("staying", STAYING.into(), 100)]);
-    helper.apply(&Ask::Apply { spec: both })?;
+    let final_spec = spec(&[("staying", STAYING.into(), 100)]);
+    helper.apply(&Ask::Apply { spec: initial_spec })?;
 
     let target = Site::targets()[0];
-    let old = site.clients.thread(move || requests(target, UNDER_WAY));
-    let socket = RuntimeSocket::new(site.home().join("run/haproxy-1.sock"));
+    let in_flight = testbed.clients.thread(move || requests(target, UNDER_WAY));
+    let socket = RuntimeSocket::new(testbed.home().join("run/haproxy-1.sock"));
     wait_under_way(&socket)?;
     let drain = helper.apply(&Ask::Drain {
-        spec: spread,
+        spec: draining_spec,
         backend: "app".into(),
         server: "leaving".into(),
     })?;
-    let new = site.clients.run(|| requests(target, AFTER));
-    let removed = helper.apply(&Ask::Apply { spec: one })?;
-    let newer = site.clients.run(|| requests(target, AFTER));
-    let is_finished = old.is_finished();
-    let old = old.join().map_err(|_| "the clients panicked")?;
+    let during_drain = testbed.clients.run(|| requests(target, AFTER));
+    let removed = helper.apply(&Ask::Apply { spec: final_spec })?;
+    let after_removal = testbed.clients.run(|| requests(target, AFTER));
+    let finished_early = in_flight.is_finished();
+    let in_flight = in_flight.join().map_err(|_| "the clients panicked")?;
 
-    let lost = |answers: &[Result<Answer, Fault>], by: &str| {
-        let whole =
-            |answer: &&Result<Answer, Fault>| answer.as_ref().is_ok_and(|answer| answer.body == by);
-        answers.len() - answers.iter().filter(whole).count()
+    let lost = |responses: &[Result<Answer, Fault>], server: &str| {
+        let is_success =
+            |response: &&Result<Answer, Fault>| response.as_ref().is_ok_and(|response| response.body == server);
+        responses.len() - responses.iter().filter(is_success).count()
     };
-    let all = [
-        lost(&old, "leaving"),
-        lost(&new, "staying"),
-        lost(&newer, "staying"),
+    let losses = [
+        lost(&in_flight, "leaving"),
+        lost(&during_drain, "staying"),
+        lost(&after_removal, "staying"),
     ];
-    if is_finished || [drain.change, removed.change] != [Change::Runtime; 2] {
+    if finished_early || [drain.change, removed.change] != [Change::Runtime; 2] {
         return Err(format!(
-            "invalid run: drained by {:?} ({}), removed by {:?} ({}), in-flight requests finished early: {is_finished}",
+            "invalid run: drained by {:?} ({}), removed by {:?} ({}), in-flight requests finished early: {finished_early}",
             drain.change, drain.reason, removed.change, removed.reason
         ));
     }
-    let beside = format!(
+    let note = format!(
         "{} in flight, {} of {AFTER} during the drain, {} of {AFTER} after the removal; drain {:.0} \
          ms, removal {:.0} ms",
-        all[0],
-        all[1],
-        all[2],
+        losses[0],
+        losses[1],
+        losses[2],
         drain.took.as_secs_f64() * 1e3,
         removed.took.as_secs_f64() * 1e3
     );
-    Ok((all.iter().sum::<usize>() as u64, beside))
+    Ok((losses.iter().sum::<usize>() as u64, note))
 }
 
 fn spec(servers: &[(&str, SocketAddr, u16)]) -> String {
-    let servers = servers.iter().map(|(name, at, weight)| {
-        let (address, port) = (at.ip(), at.port());
+    let servers = servers.iter().map(|(name, endpoint, weight)| {
+        let (address, port) = (endpoint.ip(), endpoint.port());
         format!("{{name: {name}, address: {address}, port: {port}, weight: {weight}}}")
     });
     let servers: Vec<_> = servers.collect();
@@ -114,20 +112,20 @@ fn spec(servers: &[(&str, SocketAddr, u16)]) -> String {
     )
 }
 
-/// So many requests at once, on a connection each.
-fn requests(target: SocketAddr, number: u64) -> Vec<Result<Answer, Fault>> {
+/// Sends `total` concurrent requests, each on its own connection.
+fn requests(target: SocketAddr, total: u64) -> Vec<Result<Answer, Fault>> {
     runtime().block_on(async {
-        let mut all = JoinSet::new();
-        for _ in 0..number {
-            all.spawn(ask(target, "/", LIMIT));
+        let mut tasks = JoinSet::new();
+        for _ in 0..total {
+            tasks.spawn(ask(target, "/", LIMIT));
         }
-        all.join_all().await
+        tasks.join_all().await
     })
 }
 
 fn wait_under_way(socket: &RuntimeSocket) -> Result<(), String> {
     runtime().block_on(async {
-        let all = async {
+        let poll = async {
             loop {
                 let stat = socket.stat().await.map_err(|error| error.to_string())?;
                 let server = stat.server("app", "leaving");
@@ -137,8 +135,8 @@ fn wait_under_way(socket: &RuntimeSocket) -> Result<(), String> {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        let limit = tokio::time::timeout(WORK, all).await;
-        limit.unwrap_or_else(|_| Err("timed out waiting for the requests to reach the server".to_owned()))
+        let outcome = tokio::time::timeout(WORK, poll).await;
+        outcome.unwrap_or_else(|_| Err("timed out waiting for the requests to reach the server".to_owned()))
     })
 }
 
@@ -149,12 +147,13 @@ fn runtime() -> Runtime {
         .expect("the runtime starts")
 }
 
-/// Clients and servers are in this process: it needs more files than most shells allow.
+/// Raises the open-file limit. Clients and servers both run in this process, which exceeds the default limit of most
+/// shells.
 fn allow_many_files() {
     let limit = getrlimit(Resource::Nofile);
-    let most = Rlimit {
+    let raised = Rlimit {
         current: limit.maximum,
         ..limit
     };
-    let _ = setrlimit(Resource::Nofile, most);
+    let _ = setrlimit(Resource::Nofile, raised);
 }

@@ -1,6 +1,6 @@
-//! The helper: a process inside the load balancer's namespace that drives one HAProxy as it is told.
+//! The helper process, which drives one HAProxy inside the load balancer's namespace.
 //!
-//! It is a process and not a thread because a process sees its own namespace in `/proc`.
+//! It cannot be a thread, because `/proc` shows the namespace of the process.
 
 use std::error::Error;
 use std::io::{BufRead as _, Write as _};
@@ -22,9 +22,8 @@ use hafleet_tests::request::ask;
 use super::call::{Answer, Ask};
 use super::site::node_context;
 
-/// How long an apply waits for the answer that it is to bring about.
+/// How long to wait for the expected HTTP response after an apply.
 const LIMIT: Duration = Duration::from_secs(30);
-/// How long HAProxy may take to end.
 const GRACE: Duration = Duration::from_millis(500);
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
@@ -35,7 +34,7 @@ struct State {
     sequence: u64,
 }
 
-/// Answers until the input ends.
+/// Handles requests until standard input closes.
 pub(crate) fn run() -> ExitCode {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
@@ -45,12 +44,12 @@ pub(crate) fn run() -> ExitCode {
     let mut state = State::default();
     for line in std::io::stdin().lock().lines() {
         let line = line.expect("stdin is UTF-8");
-        let ask: Ask = serde_json::from_str(&line).expect("a valid request");
-        let answer = runtime.block_on(state.answer(ask));
-        let answer = answer.unwrap_or_else(|error| Answer::Refused {
+        let helper_request: Ask = serde_json::from_str(&line).expect("a valid request");
+        let response = runtime.block_on(state.answer(helper_request));
+        let response = response.unwrap_or_else(|error| Answer::Refused {
             words: words(&*error),
         });
-        let mut text = serde_json::to_string(&answer).expect("the response is serializable");
+        let mut text = serde_json::to_string(&response).expect("the response is serializable");
         text.push('\n');
         let mut output = std::io::stdout().lock();
         output
@@ -62,8 +61,8 @@ pub(crate) fn run() -> ExitCode {
 }
 
 impl State {
-    async fn answer(&mut self, ask: Ask) -> Result<Answer> {
-        match ask {
+    async fn answer(&mut self, helper_request: Ask) -> Result<Answer> {
+        match helper_request {
             Ask::Open { home } => self.open(&home).await,
             Ask::Apply { spec } => {
                 let rendered = self.rendered(&spec)?;
@@ -117,66 +116,66 @@ impl State {
     async fn apply(&mut self, rendered: &Rendered) -> Result<Answer> {
         self.sequence += 1;
         let revision = Revision::new(Term(1), self.sequence);
-        let begun = Instant::now();
+        let started = Instant::now();
         let applied = self.proxy()?.apply(rendered, revision).await?;
         Ok(Answer::Done {
             change: applied.change,
             reason: applied.plan.reason,
-            took: begun.elapsed(),
+            took: started.elapsed(),
             served: None,
         })
     }
 
-    /// The clock runs from before the plan, which is the first that an apply does, to the answer.
+    /// Applies `spec`, and measures the time from before planning until `address` returns `body`.
     async fn served(&mut self, spec: &str, address: SocketAddr, body: String) -> Result<Answer> {
         let rendered = self.rendered(spec)?;
-        let begun = Instant::now();
-        let watch = tokio::spawn(async move {
-            while begun.elapsed() < LIMIT {
-                let answer = ask(address, "/", LIMIT).await;
-                if answer.is_ok_and(|answer| answer.body == body) {
-                    return Some(begun.elapsed());
+        let started = Instant::now();
+        let poller = tokio::spawn(async move {
+            while started.elapsed() < LIMIT {
+                let response = ask(address, "/", LIMIT).await;
+                if response.is_ok_and(|response| response.body == body) {
+                    return Some(started.elapsed());
                 }
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
             None
         });
-        let mut answer = self.apply(&rendered).await?;
-        let seen = watch.await?.ok_or("timed out waiting for the expected response")?;
-        if let Answer::Done { served, .. } = &mut answer {
-            *served = Some(seen);
+        let mut response = self.apply(&rendered).await?;
+        let latency = poller.await?.ok_or("timed out waiting for the expected response")?;
+        if let Answer::Done { served, .. } = &mut response {
+            *served = Some(latency);
         }
-        Ok(answer)
+        Ok(response)
     }
 
-    /// The clock runs from before the new certificate is taken until HAProxy has it.
+    /// Measures the time from storing a new certificate until HAProxy has loaded it, `rounds` times.
     async fn certificates(&mut self, count: u32, rounds: u32) -> Result<Answer> {
-        let mut held = (0..count).map(certificate).collect::<Result<Vec<_>>>()?;
+        let mut certificates = (0..count).map(certificate).collect::<Result<Vec<_>>>()?;
         let names: Vec<_> = (0..count).map(|number| format!("c{number}.pem")).collect();
         let spec = format!(
             "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8443, tls: {{certificates: [{}]}}}}], default_backend: app}}\n\
              backends:\n- {{name: app}}\n",
             names.join(", ")
         );
-        let own = self.proxy()?.inspector().certificates().clone();
-        own.hold(held.clone())?;
+        let store = self.proxy()?.inspector().certificates().clone();
+        store.hold(certificates.clone())?;
         let spec = parsed(&spec)?;
         let proxy = self.proxy()?;
         let rendered = proxy.render(&spec)?;
         proxy.apply(&rendered, Revision::new(Term(1), 1)).await?;
         let mut times = Vec::new();
         for round in 0..=rounds {
-            held[0] = certificate(0)?;
-            let given = held.clone();
-            let begun = Instant::now();
-            own.hold(given)?;
+            certificates[0] = certificate(0)?;
+            let updated = certificates.clone();
+            let started = Instant::now();
+            store.hold(updated)?;
             let rendered = proxy.render(&spec)?;
             let plan = proxy.plan_soon(&rendered).await?;
             let revision = Revision::new(Term(1), u64::from(round) + 2);
             let applied = proxy.carry_out(plan, &rendered, revision).await?;
-            // After a reload HAProxy is asked what it runs, once.
+            // Skip the first round, which includes a one-time query of HAProxy's state after the reload.
             if round > 0 {
-                times.push(begun.elapsed());
+                times.push(started.elapsed());
             }
             if applied.change != Change::Runtime {
                 let reason = applied.plan.reason;
@@ -191,11 +190,11 @@ impl State {
         let proxy = self.proxy()?;
         let mut change = None;
         for _ in 0..rounds {
-            let begun = Instant::now();
+            let started = Instant::now();
             let rendered = proxy.render(spec)?;
-            let rendering = begun.elapsed();
+            let rendering = started.elapsed();
             let plan = proxy.plan(&rendered).await?;
-            times.push((rendering, begun.elapsed() - rendering));
+            times.push((rendering, started.elapsed() - rendering));
             change = Some(plan.change);
         }
         Ok(Answer::Planned {
@@ -205,10 +204,10 @@ impl State {
     }
 }
 
-/// A certificate of the fleet, other than any before it.
+/// Generates a new self-signed certificate.
 fn certificate(number: u32) -> Result<FleetCertificate> {
-    let made = rcgen::generate_simple_self_signed([format!("www{number}.example.com")])?;
-    let pem = format!("{}{}", made.cert.pem(), made.signing_key.serialize_pem());
+    let generated = rcgen::generate_simple_self_signed([format!("www{number}.example.com")])?;
+    let pem = format!("{}{}", generated.cert.pem(), generated.signing_key.serialize_pem());
     let bundle = Bundle::read([pem.as_str()])?;
     Ok(FleetCertificate {
         name: CertificateName::new(format!("c{number}.pem"))?,
@@ -218,13 +217,13 @@ fn certificate(number: u32) -> Result<FleetCertificate> {
 }
 
 fn parsed(spec: &str) -> Result<Spec> {
-    Ok(load(spec).map_err(|findings| findings.to_string())?.spec)
+    Ok(load(spec).map_err(|diagnostics| diagnostics.to_string())?.spec)
 }
 
-/// An error with its causes, in one line.
+/// Formats an error and its sources on one line.
 fn words(error: &dyn Error) -> String {
     let causes = std::iter::successors(error.source(), |cause| (*cause).source());
-    causes.fold(error.to_string(), |words, cause| {
-        format!("{words}: {cause}")
+    causes.fold(error.to_string(), |message, cause| {
+        format!("{message}: {cause}")
     })
 }

@@ -1,8 +1,7 @@
-//! One node: what its reloads and runtime changes cost those who use it.
+//! Reloads and runtime changes on a single node.
 //!
-//! Each measurement drives the crate that the agent drives (`hafleet_haproxy::Proxy`), in a process of its own inside the
-//! load balancer's namespace, so that nothing but one HAProxy is measured. What is compared is measured in one run, in
-//! turns.
+//! Most parts drive `hafleet_haproxy::Proxy` as the agent does, from a helper process inside the load balancer's
+//! namespace, so that only one HAProxy is measured. Alternatives are compared within a single run.
 
 pub(crate) mod call;
 mod certificates;
@@ -16,18 +15,18 @@ use crate::figure::Figure;
 
 pub(crate) use helper::run as run_helper;
 
-/// The argument that makes this program a helper: see [`helper`].
+/// The argument that runs this binary as the [`helper`] process.
 pub(crate) const HELPER: &str = "node-helper";
 
-/// Measures all parts with `part` in their names, with `reloads` for each strategy and round trip.
+/// Runs the parts whose names contain `part`. `reloads` scales the round counts, with 100 for a full run.
 pub(crate) fn measure(reloads: u32, part: &str) -> Vec<Figure> {
-    let share = |full: u32| (full * reloads / 100).clamp(1, full);
+    let scale = |full: u32| (full * reloads / 100).clamp(1, full);
     let parts: [(&str, &dyn Fn() -> Vec<Figure>); 4] = [
-        ("servers", &|| servers::measure(share(50), share(20))),
-        ("certificates", &|| certificates::measure(share(100))),
+        ("servers", &|| servers::measure(scale(50), scale(20))),
+        ("certificates", &|| certificates::measure(scale(100))),
         ("services", &services::measure),
         ("drain", &drain::measure),
     ];
-    let wanted = parts.into_iter().filter(|(name, _)| name.contains(part));
-    wanted.flat_map(|(_, measure)| measure()).collect()
+    let selected = parts.into_iter().filter(|(name, _)| name.contains(part));
+    selected.flat_map(|(_, measure)| measure()).collect()
 }

@@ -1,4 +1,4 @@
-//! Many servers: one more while HAProxy runs, and what ten thousand cost.
+//! Large backends: adding a server at runtime, and the planning time and memory for 10,000 servers.
 
 use std::fmt::Write as _;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -13,33 +13,33 @@ use super::site::{Site, TRAFFIC_PORT};
 use crate::figure::{Figure, percentile_ms, progress};
 use crate::reloads::pass;
 
-/// The body by which the new server is known.
+/// The new server's name and response body.
 const NEW: &str = "new";
 const NEW_SERVER: ([u8; 4], u16) = ([127, 0, 0, 1], 9010);
-/// How long an agent settles before its memory is looked at.
+/// The delay before the agent's memory is measured.
 const SETTLE: Duration = Duration::from_secs(5);
 
 /// Adds a server `rounds` times, and plans `plans` times.
 pub(crate) fn measure(rounds: u32, plans: u32) -> Vec<Figure> {
-    let added = one_more(rounds).unwrap_or_else(|why| {
+    let added = one_more(rounds).unwrap_or_else(|reason| {
         let name = "add a server to a backend of 1,000, from planning until served, p50";
-        vec![Figure::missing(name, "ms", &why)]
+        vec![Figure::missing(name, "ms", &reason)]
     });
-    let planned = ten_thousand(plans).unwrap_or_else(|why| {
+    let planned = ten_thousand(plans).unwrap_or_else(|reason| {
         let name = "10,000 servers: render and plan, p50";
-        vec![Figure::missing(name, "ms", &why)]
+        vec![Figure::missing(name, "ms", &reason)]
     });
     [added, planned, vec![memory()]].concat()
 }
 
-/// In turns: one server more without a reload, and the same file with one. The servers that are there before have a weight
-/// of 0, so that the first answer of all is the new server's.
+/// Adds a server alternately at runtime and with a reload. The existing servers have weight 0, so the first response
+/// comes from the new server.
 fn one_more(rounds: u32) -> Result<Vec<Figure>, String> {
-    let site = Site::new();
-    let _new = Backend::start(&site.node, NEW_SERVER.into(), NEW);
-    let mut helper = site.helper()?;
-    let (mut running, mut reloaded) = (Vec::new(), Vec::new());
-    let (mut applies, mut why) = (Vec::new(), String::new());
+    let testbed = Site::new();
+    let _new_server = Backend::start(&testbed.node, NEW_SERVER.into(), NEW);
+    let mut helper = testbed.helper()?;
+    let (mut runtime_times, mut reload_times) = (Vec::new(), Vec::new());
+    let (mut apply_times, mut reload_note) = (Vec::new(), String::new());
     helper.apply(&Ask::Apply {
         spec: thousand("0", false),
     })?;
@@ -47,43 +47,43 @@ fn one_more(rounds: u32) -> Result<Vec<Figure>, String> {
         let (before, after) = ((round - 1).to_string(), round.to_string());
         let added = add(&mut helper, &before, &before)?;
         if added.change != Change::Runtime {
-            why = format!("; needed a reload: {}", added.reason);
+            reload_note = format!("; needed a reload: {}", added.reason);
         }
-        running.push(added.served);
-        applies.push(added.took);
+        runtime_times.push(added.served);
+        apply_times.push(added.took);
         let with_reload = add(&mut helper, &before, &after)?;
         if with_reload.change != Change::Reload {
             return Err(format!("expected a reload, got {:?}", with_reload.change));
         }
-        reloaded.push(with_reload.served);
-        let last = format!("{:.1} ms", added.served.as_secs_f64() * 1e3);
-        progress("add a server to 1,000", round, rounds, &last);
+        reload_times.push(with_reload.served);
+        let detail = format!("{:.1} ms", added.served.as_secs_f64() * 1e3);
+        progress("add a server to 1,000", round, rounds, &detail);
     }
-    let [p50, p99] = [50, 99].map(|percent| percentile_ms(&running, percent));
-    let reload = percentile_ms(&reloaded, 50);
-    let apply = percentile_ms(&applies, 50);
-    let mut figure = Figure::under(
+    let [p50, p99] = [50, 99].map(|percent| percentile_ms(&runtime_times, percent));
+    let reload = percentile_ms(&reload_times, 50);
+    let apply = percentile_ms(&apply_times, 50);
+    let mut result = Figure::under(
         "add a server to a backend of 1,000, from planning until served, p50",
         p50,
         "ms",
         20.0,
     );
-    figure.ok &= why.is_empty();
+    result.ok &= reload_note.is_empty();
     Ok(vec![
-        figure.beside(format!(
-            "p99 {p99:.1} ms; the whole apply {apply:.1} ms; {rounds} rounds{why}"
+        result.beside(format!(
+            "p99 {p99:.1} ms; the whole apply {apply:.1} ms; {rounds} rounds{reload_note}"
         )),
         Figure::plain(
             "the same with a reload, p50",
             reload,
             "ms",
         )
-        .beside(format!("p99 {:.1} ms", percentile_ms(&reloaded, 99))),
+        .beside(format!("p99 {:.1} ms", percentile_ms(&reload_times, 99))),
         Figure::over("speedup over the reload", reload / p50, "times", 10.0),
     ])
 }
 
-/// Takes the new server away, and brings it back.
+/// Removes the new server and adds it again. The addition needs a reload if the markers `before` and `after` differ.
 fn add(helper: &mut Helper, before: &str, after: &str) -> Result<Applied, String> {
     helper.apply(&Ask::Apply {
         spec: thousand(before, false),
@@ -95,11 +95,11 @@ fn add(helper: &mut Helper, before: &str, after: &str) -> Result<Applied, String
     })
 }
 
-/// A backend of 1,000 servers without weight, and perhaps the new one. Another marker needs a reload.
-fn thousand(marker: &str, is_new_there: bool) -> String {
+/// Returns a spec with 1,000 servers of weight 0, and optionally the new server. Changing `marker` forces a reload.
+fn thousand(marker: &str, has_new_server: bool) -> String {
     let mut text = frontend(marker, "app0");
     backend(&mut text, 0, 0);
-    if is_new_there {
+    if has_new_server {
         let (address, port) = (Ipv4Addr::from(NEW_SERVER.0), NEW_SERVER.1);
         writeln!(
             text,
@@ -117,7 +117,7 @@ fn frontend(marker: &str, backend: &str) -> String {
     )
 }
 
-/// A backend of 1,000 servers that are not there.
+/// Appends a backend of 1,000 servers at addresses where nothing listens.
 fn backend(text: &mut String, number: u8, weight: u16) {
     writeln!(text, "- name: app{number}\n  servers:").expect("writing to a String cannot fail");
     for server in 0..1000_u16 {
@@ -133,9 +133,9 @@ fn backend(text: &mut String, number: u8, weight: u16) {
 
 fn ten_thousand(rounds: u32) -> Result<Vec<Figure>, String> {
     eprintln!("10,000 servers in 10 backends");
-    let site = Site::new();
-    let mut helper = site.helper()?;
-    let all = |weight_of_last| {
+    let testbed = Site::new();
+    let mut helper = testbed.helper()?;
+    let spec_with_weight = |weight_of_last| {
         let mut text = frontend("0", "app0");
         for number in 0..10 {
             backend(&mut text, number, 100);
@@ -147,9 +147,9 @@ fn ten_thousand(rounds: u32) -> Result<Vec<Figure>, String> {
         .expect("writing to a String cannot fail");
         text
     };
-    helper.apply(&Ask::Apply { spec: all(100) })?;
+    helper.apply(&Ask::Apply { spec: spec_with_weight(100) })?;
     let planned = helper.ask(&Ask::Plan {
-        spec: all(50),
+        spec: spec_with_weight(50),
         rounds,
     });
     let Answer::Planned { change, times } = planned else {
@@ -159,20 +159,20 @@ fn ten_thousand(rounds: u32) -> Result<Vec<Figure>, String> {
         return Err(format!("expected a runtime change for a weight, got {change:?}"));
     }
     let (renders, plans): (Vec<_>, Vec<_>) = times.iter().copied().unzip();
-    let both: Vec<_> = times.iter().map(|(render, plan)| *render + *plan).collect();
-    let beside = format!(
+    let totals: Vec<_> = times.iter().map(|(render, plan)| *render + *plan).collect();
+    let note = format!(
         "p99 {:.1} ms; render {:.1}, query and plan {:.1} ms at p50",
-        percentile_ms(&both, 99),
+        percentile_ms(&totals, 99),
         percentile_ms(&renders, 50),
         percentile_ms(&plans, 50)
     );
     let name = "10,000 servers: render and plan, p50";
     Ok(vec![
-        Figure::under(name, percentile_ms(&both, 50), "ms", 50.0).beside(beside),
+        Figure::under(name, percentile_ms(&totals, 50), "ms", 50.0).beside(note),
     ])
 }
 
-/// The memory of an agent, the only one of its fleet, that has brought its HAProxy to a spec of 10,000 servers.
+/// Measures the agent's memory in a single-node fleet after applying a spec with 10,000 servers.
 fn memory() -> Figure {
     eprintln!("an agent with 10,000 servers");
     let fleet = Fleet::builder().nodes(1).start();

@@ -1,4 +1,4 @@
-//! Many services of mode tcp that nobody uses: what an agent and its HAProxy cost, and what the servers see.
+//! The cost of many idle TCP services for the agent, HAProxy and the servers.
 
 use std::fmt::Write as _;
 use std::net::TcpListener;
@@ -12,11 +12,11 @@ use crate::figure::Figure;
 use crate::reloads::pass;
 
 const SERVICES: u16 = 500;
-/// An agent watches the checks of a new configuration more closely for 20 s.
+/// Exceeds the 20 s for which an agent polls the health checks of a new configuration more often.
 const SETTLE: Duration = Duration::from_secs(25);
 const WATCH: Duration = Duration::from_secs(30);
 
-/// The processor time of both, and the connections that the servers got.
+/// Measures the CPU usage of the agent and HAProxy, and counts connections to the servers.
 pub(crate) fn measure() -> Vec<Figure> {
     let fleet = Fleet::builder().nodes(1).start();
     let address = ([10, 77, 0, 1], 9_100);
@@ -25,11 +25,11 @@ pub(crate) fn measure() -> Vec<Figure> {
         .run(|| TcpListener::bind(std::net::SocketAddr::from(address)));
     let listener = listener.expect("the port is free in the test namespace");
     let connections = Arc::new(AtomicU64::new(0));
-    let counted = Arc::clone(&connections);
-    // It ends with this program.
+    let counter = Arc::clone(&connections);
+    // The thread runs until the process exits.
     std::thread::spawn(move || {
         for _ in listener.incoming() {
-            counted.fetch_add(1, Ordering::Relaxed);
+            counter.fetch_add(1, Ordering::Relaxed);
         }
     });
     let mut spec = "version: 1\nfrontends:\n".to_owned();
@@ -48,20 +48,20 @@ pub(crate) fn measure() -> Vec<Figure> {
     let before = processes
         .each_ref()
         .map(hafleet_tests::process::Process::processor_time);
-    let begun = Instant::now();
+    let started = Instant::now();
     pass(WATCH);
-    let watched = begun.elapsed().as_secs_f64();
-    let mut shares = [0.0; 2];
-    for ((share, process), before) in shares.iter_mut().zip(&processes).zip(before) {
-        *share = process
+    let window_secs = started.elapsed().as_secs_f64();
+    let mut cpu_percents = [0.0; 2];
+    for ((cpu_percent, process), before) in cpu_percents.iter_mut().zip(&processes).zip(before) {
+        *cpu_percent = process
             .processor_time()
             .saturating_sub(before)
             .as_secs_f64()
-            / watched
+            / window_secs
             * 100.0;
     }
-    let [agent, haproxy] = shares;
-    let seen = u32::try_from(connections.load(Ordering::Relaxed)).unwrap_or(u32::MAX);
+    let [agent, haproxy] = cpu_percents;
+    let accepted = u32::try_from(connections.load(Ordering::Relaxed)).unwrap_or(u32::MAX);
     vec![
         Figure::under(
             "500 idle TCP services: CPU of agent and HAProxy",
@@ -72,7 +72,7 @@ pub(crate) fn measure() -> Vec<Figure> {
         .beside(format!("agent {agent:.2}, HAProxy {haproxy:.2}")),
         Figure::exactly(
             "500 idle TCP services: connections to servers",
-            f64::from(seen),
+            f64::from(accepted),
             "",
             0.0,
         ),

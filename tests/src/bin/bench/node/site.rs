@@ -1,4 +1,4 @@
-//! Where a load balancer is measured: its namespace, that of its clients, and the wire between them.
+//! The network for single-node benchmarks: a load balancer namespace connected to a client namespace.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -13,16 +13,16 @@ use hafleet_tests::scratch::Scratch;
 
 use super::call::{Answer, Ask, Helper};
 
-/// Where HAProxy listens, on all addresses.
+/// The port on which HAProxy listens, on all addresses.
 pub(crate) const TRAFFIC_PORT: u16 = 8080;
-/// Where the application listens.
 pub(crate) const APPLICATION: ([u8; 4], u16) = ([127, 0, 0, 1], 9001);
-/// Addresses of the load balancer, so that clients have ports enough for a new connection per request.
+/// The last octets of the load balancer's addresses. Several addresses give clients enough ports for a new connection
+/// per request.
 const ADDRESSES: [u8; 4] = [11, 12, 13, 14];
 
-/// One load balancer and its clients. All of it goes when it is dropped.
+/// The namespaces of one load balancer and its clients. Dropping it removes them.
 pub(crate) struct Site {
-    // In the order in which they are to end.
+    // The fields are in drop order.
     _application: Backend,
     pub(crate) clients: Namespace,
     pub(crate) node: Namespace,
@@ -31,7 +31,7 @@ pub(crate) struct Site {
 }
 
 impl Site {
-    /// An empty one, whose application answers at once.
+    /// Creates the namespaces and starts an application server that responds immediately. HAProxy is not started.
     pub(crate) fn new() -> Self {
         let (clients, node) = (Namespace::new("clients"), Namespace::new("node"));
         let network = Network::new();
@@ -42,7 +42,7 @@ impl Site {
             let address = format!("{address}/24");
             node.output(Command::new("ip").args(["address", "add", &address, "dev", "eth0"]));
         }
-        // All but the well-known ports, for connections by the ten thousand.
+        // Use all unprivileged ports, to allow tens of thousands of connections.
         clients.run(|| {
             std::fs::write("/proc/sys/net/ipv4/ip_local_port_range", "1024 65535")
                 .expect("the port range is writable in the test namespace");
@@ -57,18 +57,18 @@ impl Site {
         }
     }
 
-    /// Where clients reach HAProxy.
+    /// Returns the addresses at which clients reach HAProxy.
     pub(crate) fn targets() -> Vec<SocketAddr> {
-        let at = |address: Ipv4Addr| SocketAddr::from((address, TRAFFIC_PORT));
-        addresses().into_iter().map(at).collect()
+        let with_port = |address: Ipv4Addr| SocketAddr::from((address, TRAFFIC_PORT));
+        addresses().into_iter().map(with_port).collect()
     }
 
-    /// The directory of HAProxy's files.
+    /// Returns the directory of HAProxy's files.
     pub(crate) fn home(&self) -> PathBuf {
         self.scratch.directory("lb")
     }
 
-    /// A helper that has taken hold of the directory.
+    /// Starts a helper process that has opened [`Self::home`].
     pub(crate) fn helper(&self) -> Result<Helper, String> {
         let mut helper = Helper::start(&self.node);
         match helper.ask(&Ask::Open { home: self.home() }) {
@@ -79,7 +79,7 @@ impl Site {
     }
 }
 
-/// The load balancer, which lives in `home`.
+/// Returns the context of the load balancer whose files are in `home`.
 pub(crate) fn node_context(home: &Path) -> NodeContext {
     NodeContext {
         fleet: "bench".into(),
@@ -91,5 +91,5 @@ pub(crate) fn node_context(home: &Path) -> NodeContext {
 }
 
 fn addresses() -> [Ipv4Addr; 4] {
-    ADDRESSES.map(|last| Ipv4Addr::new(10, 78, 0, last))
+    ADDRESSES.map(|octet| Ipv4Addr::new(10, 78, 0, octet))
 }
