@@ -138,7 +138,7 @@ pub(super) fn most(name: &str) -> usize {
     let mut limits = LIMITS.iter();
     limits
         .find(|(limit, _)| *limit == name)
-        .map_or(0, |(_, most)| *most)
+        .map_or(0, |(_, max)| *max)
 }
 
 fn create(form: &Form, fleet: &Known, balancers: &mut Vec<LoadBalancer>) -> Result<Value, Fault> {

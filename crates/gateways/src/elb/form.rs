@@ -83,8 +83,8 @@ impl Form {
     pub(super) fn texts(&self, name: &str) -> Vec<String> {
         let members = self.below(&format!("{name}.member"));
         let indices = members.indices().into_iter();
-        let texts = indices.filter_map(|index| members.text(&index.to_string()).map(str::to_owned));
-        texts.collect()
+        let values = indices.filter_map(|index| members.text(&index.to_string()).map(str::to_owned));
+        values.collect()
     }
 
     fn indices(&self) -> BTreeSet<u32> {

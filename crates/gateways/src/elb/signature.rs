@@ -290,8 +290,8 @@ mod tests {
             }
             let head = request.body(()).unwrap().into_parts().0;
             let at: Timestamp = "2026-12-21T09:53:00Z".parse().unwrap();
-            let counts = Signed::read(&head).and_then(|signed| signed.verify(SECRET, &head, b"x=y", at));
-            assert!(counts.is_err());
+            let result = Signed::read(&head).and_then(|signature| signature.verify(SECRET, &head, b"x=y", at));
+            assert!(result.is_err());
         }
     }
 

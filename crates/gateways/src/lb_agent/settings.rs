@@ -28,7 +28,7 @@ pub struct Settings {
     pub only_prefix: String,
     #[serde(default)]
     pub states: StateWords,
-    /// The certificate of the user as whom loopback callers without a token act.
+    /// The user certificate that provides the identity of loopback callers without a token.
     certificate: Option<PathBuf>,
     /// The local users, besides root, who may make changes without a token.
     #[serde(default)]

@@ -62,7 +62,7 @@ pub(super) fn read(tokens: &[Word], scope: &Known<'_>) -> Result<Code, String> {
     let has_keyword = |name: &str| {
         tokens
             .iter()
-            .any(|token| matches!(token, Word::Name(found) if found == name))
+            .any(|token| matches!(token, Word::Name(actual) if actual == name))
     };
     if has_keyword("for") {
         return Err(
@@ -120,13 +120,13 @@ impl Reader<'_> {
     }
 
     fn takes_sign(&mut self, punct: &str) -> bool {
-        let is_match = matches!(self.peek(), Some(Word::Sign(found)) if *found == punct);
+        let is_match = matches!(self.peek(), Some(Word::Sign(actual)) if *actual == punct);
         self.at += usize::from(is_match);
         is_match
     }
 
     fn takes_name(&mut self, name: &str) -> bool {
-        let is_match = matches!(self.peek(), Some(Word::Name(found)) if found == name);
+        let is_match = matches!(self.peek(), Some(Word::Name(actual)) if actual == name);
         self.at += usize::from(is_match);
         is_match
     }
@@ -425,7 +425,7 @@ impl Reader<'_> {
             "int" => filtered("int", Kind::Other),
             "reversed" => filtered("reverse", kind),
             "list" => filtered("list", kind),
-            // Whatever they are sorted by, instances come in the order of their ids.
+            // Instances are already sorted by ID.
             "sorted" if kind == Kind::Instances => filtered("list", kind),
             "sorted" if kind == Kind::Groups => filtered("list", Kind::Groups),
             "sorted" => filtered("sort", kind),

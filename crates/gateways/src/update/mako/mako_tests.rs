@@ -133,9 +133,9 @@ proptest! {
     #[test]
     fn translate_never_panics_and_errors_have_valid_lines(text in anything()) {
         is_mako(&text);
-        if let Err(fault) = translate(&text, &["web"]) {
+        if let Err(error) = translate(&text, &["web"]) {
             let lines = text.matches('\n').count() + 1;
-            prop_assert!((1..=lines).contains(&fault.line), "{fault:?}");
+            prop_assert!((1..=lines).contains(&error.line), "{error:?}");
         }
     }
 }
