@@ -1,18 +1,18 @@
-// On pages for whoever has no pages here: a bookmark leads on to those that this browser has already.
+// Runs on the sign-in and error pages. Redirects a bookmarked URL to this browser's existing session, if it has one.
 "use strict";
 
 {
-  const lead = (home) => {
+  const redirect = (sessionPrefix) => {
     const page = location.pathname.split("/").pop();
-    location.replace(home + (/^[a-z]+$/.test(page) ? page : "fleet") + location.search);
+    location.replace(sessionPrefix + (/^[a-z]+$/.test(page) ? page : "fleet") + location.search);
   };
-  const home = localStorage.getItem("hafleet");
-  if (home && !location.pathname.startsWith(home)) lead(home);
+  const sessionPrefix = localStorage.getItem("hafleet");
+  if (sessionPrefix && !location.pathname.startsWith(sessionPrefix)) redirect(sessionPrefix);
   else {
     localStorage.removeItem("hafleet");
-    // Whoever comes in again in another window goes on here, too.
+    // Signing in from another window also restores this one.
     addEventListener("storage", ({ key, newValue }) => {
-      if (key === "hafleet" && newValue) lead(newValue);
+      if (key === "hafleet" && newValue) redirect(newValue);
     });
   }
 }

@@ -74,8 +74,8 @@ fn shown(prefix: &str, suggestions: &[Fit]) -> Markup {
         section.panel #fits aria-labelledby="fits-title" hidden[suggestions.is_empty()] {
             header { h2 #fits-title { "Suggestions" } span.quiet { "Ctrl+Space to select, Escape to return to the editor" } }
             ul {
-                @for fit in suggestions.iter().take(MOST) {
-                    li { button.plain type="button" data-begun=(prefix) value=(fit.text) { (fit.text.trim_end()) } " " (fit.help) }
+                @for suggestion in suggestions.iter().take(MOST) {
+                    li { button.plain type="button" data-begun=(prefix) value=(suggestion.text) { (suggestion.text.trim_end()) } " " (suggestion.help) }
                 }
             }
         }

@@ -171,8 +171,8 @@ pub(crate) fn frame(browser: &Visit, tab: Tab, page: Result<Page, Refused>) -> S
         header.top {
             a.fleet href="fleet" { (fleet) " " small { "hafleet" } }
             nav aria-label="Pages" {
-                @for (known, path, word) in Tab::ALL {
-                    a href=(path) aria-current=[(known == tab).then_some("page")] { (word) }
+                @for (entry, path, label) in Tab::ALL {
+                    a href=(path) aria-current=[(entry == tab).then_some("page")] { (label) }
                 }
             }
             @match timestamp { Some(timestamp) => (timestamp), None => p.seen #seen { "no data" } }
@@ -196,8 +196,8 @@ pub(crate) fn frame(browser: &Visit, tab: Tab, page: Result<Page, Refused>) -> S
 /// Renders `message`, formatting text in backquotes as commands.
 pub(crate) fn with_commands(message: &str) -> Markup {
     html! {
-        @for (at, part) in message.split('`').enumerate() {
-            @if at % 2 == 0 { (part) } @else { code.command { (part) } }
+        @for (index, part) in message.split('`').enumerate() {
+            @if index % 2 == 0 { (part) } @else { code.command { (part) } }
         }
     }
 }
@@ -231,7 +231,7 @@ pub(crate) fn dialogs<'q>(
     confirmations: impl IntoIterator<Item = &'q Question>,
 ) -> Markup {
     let dialogs = html! {
-        div #questions { @for question in confirmations { (question.dialog()) } }
+        div #questions { @for confirmation in confirmations { (confirmation.dialog()) } }
     };
     parts.live("questions", dialogs)
 }

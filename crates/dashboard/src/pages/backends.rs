@@ -182,10 +182,10 @@ fn picker(backends: &Backends, selected: &str, find: Option<&str>) -> Markup {
     html! {
         nav.picker #picker aria-label="Backends" {
             @if listed.is_empty() { p.quiet { "No matching backends." } }
-            @for (name, (least, most, total)) in listed {
-                a.is-bad[*least == 0 && *total > 0].is-warn[*least > 0 && least < total]
+            @for (name, (min_up, max_up, total)) in listed {
+                a.is-bad[*min_up == 0 && *total > 0].is-warn[*min_up > 0 && min_up < total]
                     href={ "backends?name=" (encoded(name)) } aria-current=[(name == selected).then_some("true")] {
-                    (name) " " small { @if least == most { (least) } @else { (least) " to " (most) } " of " (total) }
+                    (name) " " small { @if min_up == max_up { (min_up) } @else { (min_up) " to " (max_up) } " of " (total) }
                 }
             }
         }
@@ -242,10 +242,10 @@ fn heads(matrix: &Matrix) -> Markup {
                 th scope="col" { "Servers" }
                 @if matrix.is_folded { th.places scope="col" { (words::some(matrix.lbs.len(), "load balancer")) } th scope="col" { "Details" } }
                 @else {
-                    @for (at, lb) in matrix.lbs.iter().enumerate() {
+                    @for (column, lb) in matrix.lbs.iter().enumerate() {
                         th.cell scope="col" {
                             (lb) br;
-                            @if reachable.contains(&at) { b { (matrix.up_on(at)) } small { " up" } } @else { "unreachable" }
+                            @if reachable.contains(&column) { b { (matrix.up_on(column)) } small { " up" } } @else { "unreachable" }
                         }
                     }
                 }
@@ -352,9 +352,9 @@ fn in_words(matrix: &Matrix, row: &Row) -> Markup {
     let reachable = matrix.answering().count();
     html! {
         @if nodes_by_status.is_empty() { span.quiet { "UP on all" } }
-        @for (at, (word, lbs)) in nodes_by_status.iter().enumerate() {
-            @if at > 0 { ", " }
-            b { (word) " on " @if lbs.len() == reachable { "all" } @else { (words::names(lbs.iter().copied())) } }
+        @for (index, (status, lbs)) in nodes_by_status.iter().enumerate() {
+            @if index > 0 { ", " }
+            b { (status) " on " @if lbs.len() == reachable { "all" } @else { (words::names(lbs.iter().copied())) } }
         }
         @if !row.words.is_empty() && !nodes_by_status.is_empty() { ": " (row.words) }
     }

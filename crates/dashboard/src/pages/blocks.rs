@@ -26,14 +26,14 @@ pub(crate) async fn page(context: &View<'_>, parts: &mut Parts) -> Result<(Strin
     let rows = html! {
         tbody #blocks {
             @for blocked in &response.networks {
-                @let by = blocked.provenance.clone().unwrap_or_default();
+                @let provenance = blocked.provenance.clone().unwrap_or_default();
                 tr {
                     th scope="row" { (blocked.network) }
                     td.num { (words::count(blocked.refused)) }
-                    td { (by.author) }
-                    td.less { (words::time(by.since.as_ref())) }
-                    td { @if by.until.is_some() { (words::time(by.until.as_ref())) } @else { "never" } }
-                    td.less { (by.comment) }
+                    td { (provenance.author) }
+                    td.less { (words::time(provenance.since.as_ref())) }
+                    td { @if provenance.until.is_some() { (words::time(provenance.until.as_ref())) } @else { "never" } }
+                    td.less { (provenance.comment) }
                 }
             }
         }

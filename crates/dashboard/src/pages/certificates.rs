@@ -75,8 +75,8 @@ pub(crate) async fn page(context: &View<'_>, parts: &mut Parts) -> Result<(Strin
                         @if !item.error.is_empty() { span.state.is-warn { "unreadable" } " " (item.error) }
                         @match Left::of(item, now) {
                             Some(Left::Nothing) => { span.state.is-bad { "expired" } }
-                            Some(Left::Short(left)) => { span.state.is-warn { "in " (words::span(left)) } }
-                            Some(Left::Long(left)) => { "in " (words::span(left)) }
+                            Some(Left::Short(remaining)) => { span.state.is-warn { "in " (words::span(remaining)) } }
+                            Some(Left::Long(remaining)) => { "in " (words::span(remaining)) }
                             None => {}
                         }
                         " " (words::time(certificate.not_after.as_ref()))

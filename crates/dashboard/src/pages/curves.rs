@@ -77,8 +77,8 @@ pub(super) fn curves<'a>(
     let last_response = response.iter().rev().find_map(|(_, value)| *value);
     html! {
         section.columns.thirds #curves aria-label="Traffic of all load balancers over the last ten minutes" {
-            (curve("Requests", "/s", sum(|done| done.requests), &series(|point| Some(point.requests)), false))
-            (curve("Errors", "/s", sum(|done| done.errors), &series(|point| Some(point.errors)), true))
+            (curve("Requests", "/s", sum(|sample| sample.requests), &series(|point| Some(point.requests)), false))
+            (curve("Errors", "/s", sum(|sample| sample.errors), &series(|point| Some(point.errors)), true))
             (curve("Mean response time", " ms", last_response, &response, false))
         }
     }

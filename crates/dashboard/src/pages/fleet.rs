@@ -102,7 +102,7 @@ fn summary(snapshot: &Seen) -> Markup {
         &[
             html! { b { (live) " of " (members().count()) } " nodes live, quorum is " (status.majority) },
             match leadership.leader.as_str() {
-                "" => html! { "no leader " (leadership.reason) },
+                "" => html! { "no leader" @if !leadership.reason.is_empty() { ": " (leadership.reason) } },
                 leader => html! { "leader " b { (leader) } ", term " (leadership.term) },
             },
             match convergence {
@@ -240,7 +240,7 @@ fn told(subject: &str, author: &str, comment: &str) -> String {
 fn events(changes: &[(Timestamp, String)]) -> Markup {
     html! {
         ol.events #events {
-            @for (at, words) in changes { li { time { (words::time(Some(at))) } " " span { (words) } } }
+            @for (at, description) in changes { li { time { (words::time(Some(at))) } " " span { (description) } } }
         }
     }
 }
@@ -251,12 +251,12 @@ fn addresses(statuses: &[v1::AddressStatus]) -> Markup {
         section.panel #addresses hidden[statuses.is_empty()] {
             header { h2 { "Floating IPs" } }
             ul.events {
-                @for one in statuses { li {
-                    b { (one.address) } " "
-                    @for holder in &one.holders {
+                @for status in statuses { li {
+                    b { (status.address) } " "
+                    @for holder in &status.holders {
                         span { (holder.node_id) " since " time { (words::time(holder.since.as_ref())) } " " (holder.cause) " " }
                     }
-                    @if one.holders.is_empty() { span.state.is-bad { "not held by any live node" } }
+                    @if status.holders.is_empty() { span.state.is-bad { "not held by any live node" } }
                 } }
             }
         }
@@ -293,11 +293,11 @@ fn nodes(snapshot: &Seen, activity: &Activities, may_drain: bool) -> Markup {
                     }
                     td.less { (node.haproxy.as_ref().map(|haproxy| haproxy.version.as_str()).unwrap_or_default()) }
                     @match stats.get(node.id.as_str()) {
-                        Some(view) => {
-                            td.num.less { (words::count(view.traffic.sessions)) }
-                            @let done = latest(&node.id);
-                            td.num { @match done { Some(done) => { (words::figure(done.requests)) small { "/s" } } None => "–" } }
-                            td.num { @match done { Some(done) => { (words::figure(done.errors)) small { "/s" } } None => "–" } }
+                        Some(node_stats) => {
+                            td.num.less { (words::count(node_stats.traffic.sessions)) }
+                            @let sample = latest(&node.id);
+                            td.num { @match sample { Some(sample) => { (words::figure(sample.requests)) small { "/s" } } None => "–" } }
+                            td.num { @match sample { Some(sample) => { (words::figure(sample.errors)) small { "/s" } } None => "–" } }
                         }
                         None => { td.num.less { "–" } td.num { "–" } td.num { "–" } }
                     }

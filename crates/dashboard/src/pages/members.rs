@@ -34,7 +34,7 @@ pub(crate) async fn page(context: &View<'_>, parts: &mut Parts) -> (String, Mark
                         @if !is_live(node) { span.state.is-warn { "dead" } " " (node.liveness_reason) }
                         @else if node.leader { "leader" } @else { "live" }
                         @if node.drained.is_some() { " " span.state.is-hand { "drained" } }
-                        @if let Some(headline) = progress.get(node.id.as_str()) { " " (headline) }
+                        @if let Some(description) = progress.get(node.id.as_str()) { " " (description) }
                     }
                     td.less { (node.address) }
                     td.less { (node.zone) }
@@ -45,7 +45,7 @@ pub(crate) async fn page(context: &View<'_>, parts: &mut Parts) -> (String, Mark
                     } }
                     td.num {
                         @if node.drained.is_some() && context.may(Role::Operator) { (super::undrain(node)) " " }
-                        @for question in confirmations.iter().filter(|(of, _)| *of == node.id) { (question.1.button()) " " }
+                        @for (_, confirmation) in confirmations.iter().filter(|(id, _)| *id == node.id) { (confirmation.button()) " " }
                     }
                 }
             }
@@ -63,7 +63,7 @@ pub(crate) async fn page(context: &View<'_>, parts: &mut Parts) -> (String, Mark
     let body = html! {
         (parts.live("summary", super::title(&headline, &[])))
         (super::table("members", &columns, &parts.live("members", rows)))
-        (dialogs(parts, confirmations.iter().map(|(_, question)| question)))
+        (dialogs(parts, confirmations.iter().map(|(_, confirmation)| confirmation)))
     };
     ("Members".to_owned(), body)
 }

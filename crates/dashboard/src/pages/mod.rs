@@ -41,9 +41,9 @@ fn table(name: &str, columns: &[(&str, &str)], rows: &Markup) -> Markup {
             section.scroll tabindex="0" aria-label={ "Table of " (name) } {
                 table {
                     thead { tr {
-                        @for (head, class) in columns {
+                        @for (heading, class) in columns {
                             th scope="col" class=[(!class.is_empty()).then_some(class)] {
-                                @if head.is_empty() { span.skip { "Actions" } } @else { (head) }
+                                @if heading.is_empty() { span.skip { "Actions" } } @else { (heading) }
                             }
                         }
                     } }

@@ -63,14 +63,14 @@ impl Tried {
                         "by " (provenance.author) @if !provenance.comment.is_empty() { ": " (provenance.comment) }
                         ", until " (words::time(provenance.until.as_ref()))
                     }
-                    span.steps { @for question in &self.questions { (question.button()) } }
+                    span.steps { @for confirmation in &self.questions { (confirmation.button()) } }
                 }
                 table {
                     thead { tr {
                         th scope="col" { "Metric" } th.num scope="col" { (canaries) } th.num scope="col" { "Baseline" }
                     } }
-                    tbody { @for (name, here, there) in rows(&comparison) {
-                        tr { th scope="row" { (name) } td.num { (here) } td.num { (there) } }
+                    tbody { @for (name, canary, baseline) in rows(&comparison) {
+                        tr { th scope="row" { (name) } td.num { (canary) } td.num { (baseline) } }
                     } }
                 }
                 p { (verdict(&rollout, &comparison, self.answer.analysis.as_ref())) " " (waves(&rollout)) }

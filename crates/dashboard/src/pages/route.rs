@@ -28,9 +28,9 @@ pub(super) async fn asked(context: &View<'_>) -> Markup {
             @match route {
                 None => {}
                 Some(Ok(route)) => (answer(&route)),
-                Some(Err(refused)) => {
-                    @if refused.findings.is_empty() { p { (refused.words) } }
-                    @for finding in &refused.findings { p { (finding.message) } }
+                Some(Err(error)) => {
+                    @if error.findings.is_empty() { p { (error.words) } }
+                    @for diagnostic in &error.findings { p { (diagnostic.message) } }
                 }
             }
         }

@@ -54,7 +54,7 @@ pub(crate) async fn page(context: &View<'_>, parts: &mut Parts) -> Result<(Strin
                     th scope="row" { (backend.backend) }
                     td.less { (backend.backend) } td.num { (backend.servers) } td.less {}
                     td { span.state.is-warn { (held.going.len()) " held back" } " " (held.reason) "; seen in " (held.seen) " of " (held.needed) " polls" }
-                    td.num { @for question in confirmations.iter().filter(|question| question.id == format!("confirm-{}", backend.backend)) { (question.button()) } }
+                    td.num { @for confirmation in confirmations.iter().filter(|confirmation| confirmation.id == format!("confirm-{}", backend.backend)) { (confirmation.button()) } }
                 }
             }
             @for source in &response.sources {

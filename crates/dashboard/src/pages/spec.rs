@@ -132,8 +132,8 @@ fn findings(draft: &Draft) -> Markup {
         div.notice.is-bad #findings role="alert" hidden[!draft.is_wrong()] {
             div {
                 @if !draft.refusal.is_empty() { p { (draft.refusal) } }
-                @for finding in &draft.findings {
-                    p { b { @match finding.line { Some(line) => { "Line " (line) } None => (finding.path) } ": " } (finding.message) }
+                @for diagnostic in &draft.findings {
+                    p { b { @match diagnostic.line { Some(line) => { "Line " (line) } None => (diagnostic.path) } ": " } (diagnostic.message) }
                 }
             }
         }
@@ -163,7 +163,7 @@ fn lines(draft: &Draft) -> Markup {
         pre #lines aria-hidden="true" {
             @for (number, line) in (1..).zip(draft.text.split('\n')) {
                 @match by_line.get(&number) {
-                    Some(finding) => { span.wrong { (line) b { (finding.message) } } }
+                    Some(diagnostic) => { span.wrong { (line) b { (diagnostic.message) } } }
                     None => { span {} }
                 }
             }
