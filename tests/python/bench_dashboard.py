@@ -1,4 +1,4 @@
-"""Measures pages of the dashboard in a browser, or holds some open: `time ROUNDS` or `hold SECONDS`, with links to enter by."""
+"""Measures dashboard page times (`time ROUNDS LINK`), or keeps live pages open (`hold SECONDS LINK...`)."""
 
 import json
 import sys
@@ -6,31 +6,31 @@ import threading
 import time
 import urllib.request
 
-from browser import enter, start
+from browser import sign_in, start
 
 PAGE = "/backends?name=app"
 
-# What a live update takes at most: the page is made, sent, and put in place of the old one.
+# An upper bound on a live update: render and fetch the whole page, then replace its rows.
 UPDATE = """
-const done = arguments[0], begun = performance.now();
-fetch(location).then((answer) => answer.text()).then((text) => {
+const done = arguments[0], startedAt = performance.now();
+fetch(location).then((response) => response.text()).then((text) => {
   const next = new DOMParser().parseFromString(text, "text/html").getElementById("rows");
   const rows = document.getElementById("rows");
   rows.replaceWith(next);
   next.getBoundingClientRect();
-  done(performance.now() - begun);
+  done(performance.now() - startedAt);
 });
 """
 
 
-def middle(times):
+def median(times):
     return sorted(times)[len(times) // 2]
 
 
 def measure(link, rounds):
     browser = start()
     try:
-        page = enter(browser, link) + PAGE
+        page = sign_in(browser, link) + PAGE
         shown, updated = [], []
         for _ in range(rounds):
             browser.get(page)
@@ -40,21 +40,21 @@ def measure(link, rounds):
             time.sleep(1)
         sizes = "return performance.getEntries().reduce((sum, entry) => sum + (entry.decodedBodySize || 0), 0)"
         browser.get(page)
-        print(json.dumps({"shown": middle(shown), "updated": middle(updated), "bytes": browser.execute_script(sizes)}))
+        print(json.dumps({"shown": median(shown), "updated": median(updated), "bytes": browser.execute_script(sizes)}))
     finally:
         browser.quit()
 
 
 def hold(links, seconds):
-    end = time.monotonic() + seconds
+    deadline = time.monotonic() + seconds
 
     def follow(number, link):
         browser = urllib.request.build_opener(urllib.request.HTTPCookieProcessor())
-        with browser.open(link) as entered:
-            pages = entered.url.removesuffix("/fleet")
+        with browser.open(link) as response:
+            pages = response.url.removesuffix("/fleet")
         with browser.open(pages + "/live" + (PAGE if number % 2 else "/fleet")) as events:
-            while time.monotonic() < end:
-                assert events.readline(), "the page ended"
+            while time.monotonic() < deadline:
+                assert events.readline(), "the event stream closed"
 
     threads = [threading.Thread(target=follow, args=item) for item in enumerate(links)]
     for thread in threads:
@@ -64,8 +64,8 @@ def hold(links, seconds):
     print(json.dumps({"held": len(threads)}))
 
 
-what, count, *given = sys.argv[1:]
-if what == "time":
-    measure(given[0], int(count))
+mode, count, *links = sys.argv[1:]
+if mode == "time":
+    measure(links[0], int(count))
 else:
-    hold(given, float(count))
+    hold(links, float(count))

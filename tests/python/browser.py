@@ -1,4 +1,4 @@
-"""A browser without a window, as tests and pictures of the dashboard need it."""
+"""Headless Chromium for the dashboard's tests, benchmark and screenshots."""
 
 from selenium import webdriver
 from selenium.webdriver.chrome.service import Service
@@ -6,7 +6,7 @@ from selenium.webdriver.support.wait import WebDriverWait
 
 
 def start(*arguments):
-    """Starts one, with further `arguments` of Chromium's."""
+    """Starts Chromium with additional command-line `arguments`."""
     options = webdriver.ChromeOptions()
     common = ("--headless=new", "--no-sandbox", "--disable-dev-shm-usage", "--disable-gpu", "--window-size=1400,1000")
     for argument in (*common, *arguments):
@@ -14,8 +14,8 @@ def start(*arguments):
     return webdriver.Chrome(options=options, service=Service("/usr/bin/chromedriver"))
 
 
-def enter(browser, link):
-    """Opens the dashboard by a link; the address below which this browser has its pages."""
+def sign_in(browser, link):
+    """Opens a login link and returns the base URL of the new session."""
     browser.get(link)
     WebDriverWait(browser, 60).until(lambda _: "/in/" in browser.current_url)
     return browser.current_url.removesuffix("/fleet")

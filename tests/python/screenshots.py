@@ -1,4 +1,4 @@
-"""Takes the book's pictures of the dashboard: of a demo in which something is wrong, into the directory that is named."""
+"""Captures the manual's dashboard screenshots from a demo fleet with a failing server. Usage: screenshots.py DIRECTORY"""
 
 import os
 import re
@@ -12,23 +12,23 @@ import urllib.request
 from base64 import b64decode
 from pathlib import Path
 
-from browser import enter, start
+from browser import sign_in, start
 
 PAGES = ["fleet", "backends", "spec", "sources", "dns", "certificates", "members", "audit"]
-# The curves need some time to become curves.
+# The charts need ten minutes of traffic to fill.
 SECONDS = int(os.environ.get("SECONDS_OF_LOAD", "600"))
 WIDTH, HEIGHT = (int(size) for size in os.environ.get("SIZE", "1280x680").split("x"))
 SCHEME = os.environ.get("SCHEME", "light")
 
-# A server that is gone, and changes that a page can show.
-GONE = "      - {name: site2, address: 127.0.0.22, port: 9000}\n"
+# Spec edits that add an unreachable server and give the history some entries.
+SITE2 = "      - {name: site2, address: 127.0.0.22, port: 9000}\n"
 EDITS = [
-    ("a third server for the site", GONE, GONE + GONE.replace("site2", "site3").replace("9000", "9001")),
-    ("the api in turns", "balance: leastconn", "balance: roundrobin"),
+    ("add a third server to site", SITE2, SITE2 + SITE2.replace("site2", "site3").replace("9000", "9001")),
+    ("use round robin for api", "balance: leastconn", "balance: roundrobin"),
 ]
 
 
-def ask(url, stop):
+def send_requests(url, stop):
     while not stop.is_set():
         try:
             urllib.request.urlopen(url, timeout=5).read()
@@ -42,19 +42,19 @@ def hafleet(environment, *arguments):
     return subprocess.run(command, env=environment, check=True, stdout=subprocess.PIPE, text=True).stdout
 
 
-def take(url, folder):
+def capture(url, folder):
     browser = start("--hide-scrollbars")
     try:
         size = {"width": WIDTH, "height": HEIGHT, "deviceScaleFactor": 1, "mobile": WIDTH < 600}
         browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", size)
         browser.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": [{"name": "prefers-color-scheme", "value": SCHEME}]})
-        base = enter(browser, url)
+        base = sign_in(browser, url)
         for page in PAGES:
             browser.get(f"{base}/{page}")
             time.sleep(3)
             shot = {"format": "webp", "quality": 80}
-            picture = browser.execute_cdp_cmd("Page.captureScreenshot", shot)["data"]
-            (folder / f"dashboard-{page}.webp").write_bytes(b64decode(picture))
+            image = browser.execute_cdp_cmd("Page.captureScreenshot", shot)["data"]
+            (folder / f"dashboard-{page}.webp").write_bytes(b64decode(image))
     finally:
         browser.quit()
 
@@ -63,14 +63,14 @@ def main(folder):
     with tempfile.TemporaryDirectory() as files:
         command = [os.environ["HAFLEET"], "demo", "--dir", f"{files}/demo", "--for", f"{SECONDS + 120}s"]
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as demo:
-            said = ""
-            while "fleet ready" not in said:
+            output = ""
+            while "fleet ready" not in output:
                 line = demo.stdout.readline()
-                assert line, said
-                said += line
-            exported = dict(re.findall(r"export (HAFLEET_\w+)=(\S+)", said))
+                assert line, output
+                output += line
+            exported = dict(re.findall(r"export (HAFLEET_\w+)=(\S+)", output))
             environment = {**os.environ, **exported}
-            traffic = re.search(r"traffic +(.*)", said)[1].split()
+            traffic = re.search(r"traffic +(.*)", output)[1].split()
             stop = threading.Event()
             try:
                 spec = Path(files) / "spec.yaml"
@@ -79,11 +79,11 @@ def main(folder):
                     spec.write_text(spec.read_text().replace(old, new))
                     hafleet(environment, "apply", str(spec), "-m", comment)
                 hafleet(environment, "node", "drain", "lb3", "-m", "new kernel")
-                load = [threading.Thread(target=ask, args=(url, stop)) for url in traffic]
+                load = [threading.Thread(target=send_requests, args=(url, stop)) for url in traffic]
                 for thread in load:
                     thread.start()
                 time.sleep(SECONDS)
-                take(hafleet(environment, "dashboard", "login").strip(), folder)
+                capture(hafleet(environment, "dashboard", "login").strip(), folder)
             finally:
                 stop.set()
                 demo.terminate()

@@ -1,4 +1,4 @@
-"""What people do with the dashboard, in a browser: as an admin, an operator and a viewer."""
+"""Browser tests of dashboard workflows for admins, operators and viewers. The argument selects a scenario."""
 
 import os
 import subprocess
@@ -9,182 +9,187 @@ import urllib.parse
 import urllib.request
 from pathlib import Path
 
-from browser import enter
-from person import PAGES, all_of, browser, buttons, choose, comment, dashboard, hafleet, press, text, until, whole, write, written
+from browser import sign_in
+from page_actions import (
+    PAGES, browser, buttons, click, dashboard, editor_text, find_all, hafleet, page_text,
+    select_server, set_editor_text, text, type_comment, wait_for,
+)
 from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
 
 
-def outside(url, words):
-    """The address leads to no pages, and says so."""
+def expect_denied(url, message):
+    """Asserts that `url` shows an error page that contains `message`."""
     browser.get(url)
-    until(lambda: words in whole())
+    wait_for(lambda: message in page_text())
 
 
-def led():
-    """The command has a browser open its pages, and other users of the machine see nothing of it that lets them in."""
+def link_is_private():
+    """`hafleet dashboard` opens a browser without exposing the login link to other local users."""
     with tempfile.TemporaryDirectory() as home:
-        opener, asked = Path(home, "xdg-open"), Path(home, "asked")
-        opener.write_text(f"#!/bin/sh\necho \"$@\" > {asked}.new && mv {asked}.new {asked}\n")
+        opener, opened = Path(home, "xdg-open"), Path(home, "opened")
+        opener.write_text(f"#!/bin/sh\necho \"$@\" > {opened}.new && mv {opened}.new {opened}\n")
         opener.chmod(0o755)
         environment = {**os.environ, "HOME": home, "PATH": f"{home}:{os.environ['PATH']}"}
         command = [os.environ["HAFLEET"], "dashboard", "--identity", os.environ["ADMIN"]]
-        with subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL) as running:
+        with subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL) as process:
             try:
-                until(asked.exists)
-                page = Path(asked.read_text().strip())
+                wait_for(opened.exists)
+                page = Path(opened.read_text().strip())
                 assert (page.stat().st_mode & 0o777, page.parent.stat().st_mode & 0o777) == (0o600, 0o700), page
-                enter(browser, page.as_uri())
-                until(lambda: not page.parent.exists())
+                sign_in(browser, page.as_uri())
+                wait_for(lambda: not page.parent.exists())
                 browser.get("about:blank")
             finally:
-                running.terminate()
+                process.terminate()
 
 
-def admit():
-    """Nobody comes in but by the link, once; viewers get no buttons; and pages whose command has ended say so."""
-    led()
+def access_control():
+    """Access needs the single-use link, viewers get no buttons, and pages report when the server has exited."""
+    link_is_private()
     with dashboard(os.environ["VIEWER"]) as url:
         root = url.split("/enter/")[0]
-        base = enter(browser, url)
-        # Others come in neither by an address, nor by the link again, nor by the cookie alone, which is all that a neighbour gets.
+        base = sign_in(browser, url)
+        # The URL alone, a reused link, and the cookie alone (all that another port on this host could get) are rejected.
         cookie = browser.get_cookies()[0]
         assert cookie["path"] == urllib.parse.urlsplit(base).path + "/", cookie
-        shown = {"Cookie": f"{cookie['name']}={cookie['value']}"}
-        for address, headers in [(f"{root}/fleet", shown), (f"{base}/fleet", {}), (url, shown)]:
+        with_cookie = {"Cookie": f"{cookie['name']}={cookie['value']}"}
+        for address, headers in [(f"{root}/fleet", with_cookie), (f"{base}/fleet", {}), (url, with_cookie)]:
             try:
                 urllib.request.urlopen(urllib.request.Request(address, headers=headers))
             except urllib.error.HTTPError as error:
                 assert error.code == 403
             else:
-                raise AssertionError(f"anybody can read {address}")
-        until(lambda: "nodes live" in text("summary"))
+                raise AssertionError(f"{address} is readable without authentication")
+        wait_for(lambda: "nodes live" in text("summary"))
         for page in PAGES:
             browser.get(f"{base}/{page}")
-            # A page that no agent answered for is loaded anew once one does.
-            until(lambda: text("summary") and buttons() == ["Sign out"])
+            # A page rendered while no agent responded reloads when one does.
+            wait_for(lambda: text("summary") and buttons() == ["Sign out"])
         browser.get(f"{base}/spec?url=http%3A%2F%2Fa.test%3A8080%2F")
-        until(lambda: "backend app" in text("route"))
-    until(lambda: "s old" in text("seen"))
-    until(lambda: "hafleet dashboard does not answer" in text("away"))
+        wait_for(lambda: "backend app" in text("route"))
+    wait_for(lambda: "s old" in text("seen"))
+    wait_for(lambda: "hafleet dashboard does not answer" in text("away"))
 
 
-def manage():
-    """A broken server, a change of the spec and back, and a node: as an admin."""
+def admin_workflow():
+    """An admin drains a server, applies and rolls back a spec, aborts a canary, and drains a node."""
     with dashboard(os.environ["ADMIN"]) as url:
-        base = enter(browser, url)
+        base = sign_in(browser, url)
 
-        # The broken server stands out, and is drained.
+        # The broken server is highlighted and can be drained.
         browser.get(f"{base}/backends?name=app")
-        broken = until(lambda: [row.text for row in all_of("#rows tr") if "DOWN" in row.text])
+        broken = wait_for(lambda: [row.text for row in find_all("#rows tr") if "DOWN" in row.text])
         assert broken[0].startswith("broken") and "Connection refused" in broken[0], broken
-        choose("DOWN")
-        comment(".change", "<b>disks</b>")
-        press("Change the chosen servers")
-        until(lambda: "broken is drained on all load balancers" in text("notice"))
-        until(lambda: "drained by boss (admin): <b>disks</b>" in text("rows"))
-        press("Undo")
-        until(lambda: "broken is ready" in text("notice"))
-        until(lambda: "drained" not in text("rows"))
+        select_server("DOWN")
+        type_comment(".change", "<b>disks</b>")
+        click("Change selected servers")
+        wait_for(lambda: "broken is drained on all load balancers" in text("notice"))
+        wait_for(lambda: "drained by boss (admin): <b>disks</b>" in text("rows"))
+        click("Undo")
+        wait_for(lambda: "broken is ready" in text("notice"))
+        wait_for(lambda: "drained" not in text("rows"))
 
-        # A wrong line is shown while it is written; what each node would do, too.
+        # Errors and the plan update while the user types.
         browser.get(f"{base}/spec")
-        before = written()
-        write(before.replace("default_backend: app", "default_backend: ap"))
-        until(lambda: 'there is no backend "ap"' in text("findings"))
-        until(lambda: not browser.find_element(By.CSS_SELECTOR, "#apply button").is_enabled())
-        # What fits is listed where somebody writes, and written by a key.
+        before = editor_text()
+        set_editor_text(before.replace("default_backend: app", "default_backend: ap"))
+        wait_for(lambda: 'there is no backend "ap"' in text("findings"))
+        wait_for(lambda: not browser.find_element(By.CSS_SELECTOR, "#apply button").is_enabled())
+        # Suggestions appear for the cursor position and can be inserted with the keyboard.
         field = browser.find_element(By.NAME, "spec")
-        write(before + "  - name: third\n    bala")
+        set_editor_text(before + "  - name: third\n    bala")
         field.send_keys(Keys.CONTROL, Keys.END)
-        until(lambda: "balance:" in text("fits"))
+        wait_for(lambda: "balance:" in text("fits"))
         field.send_keys(Keys.CONTROL, Keys.SPACE)
-        until(lambda: browser.switch_to.active_element.get_attribute("value") == "balance: ")
+        wait_for(lambda: browser.switch_to.active_element.get_attribute("value") == "balance: ")
         browser.switch_to.active_element.send_keys(Keys.ENTER)
-        until(lambda: field.get_attribute("value").endswith("    balance: "))
-        write(before.replace("default_backend: app", "default_backend: other"))
-        until(lambda: "reload" in text("plan") and "default_backend: other" in text("difference"))
-        comment("#apply", "<script>alert(1)</script>")
-        press("Apply to all nodes")
-        until(lambda: "runs on 3 of 3 live nodes" in text("notice"))
-        # What people write stays text.
-        until(lambda: "<script>alert(1)</script>" in text("revisions"))
-        with urllib.request.urlopen(os.environ["TRAFFIC"]) as answer:
-            assert answer.headers["x-from"] == "other"
+        wait_for(lambda: field.get_attribute("value").endswith("    balance: "))
+        set_editor_text(before.replace("default_backend: app", "default_backend: other"))
+        wait_for(lambda: "reload" in text("plan") and "default_backend: other" in text("difference"))
+        type_comment("#apply", "<script>alert(1)</script>")
+        click("Apply to all nodes")
+        wait_for(lambda: "runs on 3 of 3 live nodes" in text("notice"))
+        # User input is HTML-escaped.
+        wait_for(lambda: "<script>alert(1)</script>" in text("revisions"))
+        with urllib.request.urlopen(os.environ["TRAFFIC"]) as response:
+            assert response.headers["x-from"] == "other"
 
-        # And back, once it is said what that takes back.
-        press("Roll back to 1.1…")
-        until(lambda: "Go back to 1.1?" in text("compared") and "+    default_backend: other" in text("compared"))
-        press("Roll back to 1.1")
-        until(lambda: "as it was in 1.1. 1.3 runs on 3 of 3 live nodes" in text("notice"))
-        assert written() == before
+        # A rollback first shows the changes that it reverts.
+        click("Roll back to 1.1…")
+        wait_for(lambda: "Roll back to 1.1?" in text("compared") and "+    default_backend: other" in text("compared"))
+        click("Roll back to 1.1")
+        wait_for(lambda: "Rolled back to 1.1. 1.3 runs on 3 of 3 live nodes" in text("notice"))
+        assert editor_text() == before
 
-        # One load balancer tries a change, and is shown beside the others.
-        write(before.replace("default_backend: app", "default_backend: other"))
-        until(lambda: "default_backend: other" in text("difference"))
-        press("Try on one load balancer")
-        until(lambda: "the others keep the fleet's spec" in text("notice"))
-        until(lambda: "runs another spec" in text("rollout") and "status 5xx" in text("rollout"))
-        press("Take back…")
-        until(lambda: browser.find_element(By.ID, "rollout-abort").is_displayed())
-        press("Take back")
-        until(lambda: "Taken back" in text("notice") and not browser.find_element(By.ID, "rollout").is_displayed())
+        # A canary is shown beside the baseline.
+        set_editor_text(before.replace("default_backend: app", "default_backend: other"))
+        wait_for(lambda: "default_backend: other" in text("difference"))
+        click("Start canary")
+        wait_for(lambda: "the other nodes keep the current spec" in text("notice"))
+        wait_for(lambda: "runs a canary spec" in text("rollout") and "5xx responses" in text("rollout"))
+        click("Abort…")
+        wait_for(lambda: browser.find_element(By.ID, "rollout-abort").is_displayed())
+        click("Abort")
+        wait_for(lambda: "Rollout aborted" in text("notice") and not browser.find_element(By.ID, "rollout").is_displayed())
 
-        # A node is drained by a question, and the page follows without being loaded anew.
+        # Draining a node asks for confirmation, and the page updates without a reload.
         browser.get(f"{base}/fleet")
-        press("Drain n3…")
-        until(lambda: browser.find_element(By.ID, "drain-n3").is_displayed())
-        press("Drain n3")
-        until(lambda: "drained" in text("nodes"))
-        press("Undo")
-        until(lambda: "n3 is in service again" in text("notice"))
+        click("Drain n3…")
+        wait_for(lambda: browser.find_element(By.ID, "drain-n3").is_displayed())
+        click("Drain n3")
+        wait_for(lambda: "drained" in text("nodes"))
+        click("Undo")
+        wait_for(lambda: "n3 is back in service" in text("notice"))
 
 
-def team():
-    """The pages that agents serve: by a link, for an operator, while the leader dies."""
+def agent_dashboard():
+    """An operator uses an agent's built-in dashboard through a login link, including while the leader fails."""
     url = hafleet("dashboard", "login")
     root = url.split("/enter/")[0]
-    base = enter(browser, url)
-    until(lambda: "3 of 3 nodes live" in text("summary"))
-    # A bookmark leads on to the pages of this browser.
+    base = sign_in(browser, url)
+    wait_for(lambda: "3 of 3 nodes live" in text("summary"))
+    # A bookmark redirects to this browser's session.
     browser.get(f"{root}/backends?name=app")
-    until(lambda: browser.current_url == f"{base}/backends?name=app")
-    # Who signs out is out, in every window; the link was good once.
+    wait_for(lambda: browser.current_url == f"{base}/backends?name=app")
+    # Signing out affects every window, and the link cannot be reused.
     window = browser.current_window_handle
     browser.switch_to.new_window("tab")
     browser.get(f"{base}/fleet")
-    press("Sign out")
-    until(lambda: "signed out" in whole())
+    click("Sign out")
+    wait_for(lambda: "signed out" in page_text())
     browser.close()
     browser.switch_to.window(window)
-    until(lambda: "hafleet dashboard login" in whole())
-    outside(url, "not any more")
-    outside(f"{root}/fleet", "hafleet dashboard login")
-    base = enter(browser, hafleet("dashboard", "login"))
+    wait_for(lambda: "hafleet dashboard login" in page_text())
+    expect_denied(url, "invalid or has expired")
+    expect_denied(f"{root}/fleet", "hafleet dashboard login")
+    base = sign_in(browser, hafleet("dashboard", "login"))
 
-    # Operators drain servers, and see no button that would be denied.
+    # Operators can drain servers, and see no buttons that would be denied.
     browser.get(f"{base}/backends?name=app")
-    until(lambda: "good" in text("rows"))
-    choose("good")
-    press("Change the chosen servers")
-    until(lambda: "drained on all load balancers" in text("notice"))
+    wait_for(lambda: "good" in text("rows"))
+    select_server("good")
+    click("Change selected servers")
+    wait_for(lambda: "drained on all load balancers" in text("notice"))
     browser.get(f"{base}/spec")
-    until(lambda: buttons() == ["Sign out"])
+    wait_for(lambda: buttons() == ["Sign out"])
 
-    # The page goes on by itself, and tells who leads now.
+    # The page shows the new leader without a reload.
     browser.get(f"{base}/fleet")
-    until(lambda: "leader n" in text("summary"))
+    wait_for(lambda: "leader n" in text("summary"))
     browser.execute_script("window.isSame = true")
     Path(os.environ["WATCHING"]).touch()
-    until(lambda: "2 of 3 nodes live" in text("summary") and f"leader {os.environ['LEADER']}," not in text("summary"))
-    until(lambda: "leader n" in text("summary"))
+    wait_for(lambda: "2 of 3 nodes live" in text("summary") and f"leader {os.environ['LEADER']}," not in text("summary"))
+    wait_for(lambda: "leader n" in text("summary"))
     assert browser.execute_script("return window.isSame")
 
-    # Who is revoked loses open pages, and links that nobody has opened yet.
-    late = hafleet("dashboard", "login")
+    # Revoking a user invalidates open pages and unused links.
+    unused_link = hafleet("dashboard", "login")
     hafleet("pki", "revoke", "--person", "otto", "--publish", "--authority", os.environ["AUTHORITY"], identity=os.environ["ADMIN"])
-    until(lambda: "revoked" in whole())
-    outside(late, "revoked")
+    wait_for(lambda: "revoked" in page_text())
+    expect_denied(unused_link, "revoked")
 
 
-{"admit": admit, "manage": manage, "team": team}[sys.argv[1]]()
+# tests/tests/e2e/dashboard.rs selects scenarios by these keys.
+SCENARIOS = {"admit": access_control, "manage": admin_workflow, "team": agent_dashboard}
+SCENARIOS[sys.argv[1]]()
