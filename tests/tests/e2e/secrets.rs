@@ -59,12 +59,12 @@ fn put(fleet: &Fleet, through: usize, name: &str) -> String {
 
 fn wait_shown(fleet: &Fleet, number: usize, name: &str) {
     let address: SocketAddr = (fleet.node(number).address(), TLS_PORT).into();
-    wait_for("a node shows a certificate", PATIENCE, || {
+    wait_for("the node presents the certificate", PATIENCE, || {
         let seen = shown(&fleet.client(), fleet.outside(), address);
         match seen.as_deref() == Some(name) {
             true => Ok(()),
             false => Err(format!(
-                "node {number} shows {seen:?}, not {name}: {}",
+                "node {number} presents {seen:?}, not {name}: {}",
                 fleet.node(number).log_tail(5)
             )),
         }
@@ -100,12 +100,12 @@ fn assert_nowhere(fleet: &Fleet, mark: &str) {
         assert_eq!(files_with(&home.join("data"), mark), Vec::<PathBuf>::new());
         assert_eq!(files_with(&home.join("run"), mark), Vec::<PathBuf>::new());
         let log = fs::read(node.settings().log()).expect("a log");
-        assert!(!has(&log, mark), "the log of node {number} has it");
+        assert!(!has(&log, mark), "the log of node {number} contains the key");
         for process in node.namespace().processes() {
             for file in ["cmdline", "environ"] {
                 let path = format!("/proc/{}/{file}", process.pid);
                 let bytes = fs::read(path).unwrap_or_default();
-                assert!(!has(&bytes, mark), "{file} of {process:?} has it");
+                assert!(!has(&bytes, mark), "{file} of {process:?} contains the key");
             }
         }
         let peers = Stranger::new(node, &node.settings().identity);
@@ -114,7 +114,7 @@ fn assert_nowhere(fleet: &Fleet, mark: &str) {
             let request = [&[0x0a, length], kind.as_bytes()].concat();
             let path = "/hafleet.v1.Peer/FetchDocument";
             if let Ok(answer) = peers.call(node, path, vec![request]) {
-                assert!(!has(&answer, mark), "{kind} has it on the wire");
+                assert!(!has(&answer, mark), "the {kind} document contains the key in plaintext");
             }
         }
     }
@@ -133,7 +133,7 @@ fn assert_nowhere(fleet: &Fleet, mark: &str) {
             let words = [words, &["--output", form]].concat();
             let answer = fleet.client_of(1).run(&words);
             let said = format!("{}{}", answer.stdout, answer.stderr);
-            assert!(!said.contains(mark), "{words:?} shows it");
+            assert!(!said.contains(mark), "{words:?} prints the key");
         }
     }
 }
@@ -174,7 +174,7 @@ fn a_key_is_served_by_every_node_and_found_nowhere() {
     // Whoever listens hears the answers to clients, and nothing of the key, nor what agents tell each other.
     fleet.wait_served("first");
     for (number, wire) in fleet.numbers().into_iter().zip(&wires) {
-        assert!(wire.has(MARKER), "nothing is heard at node {number}");
+        assert!(wire.has(MARKER), "nothing was captured at node {number}");
         for secret in [mark.as_str(), "hafleet.v1.Peer", "data_plane", "www.pem"] {
             assert!(
                 !wire.has(secret),
@@ -194,7 +194,7 @@ fn a_key_is_served_by_every_node_and_found_nowhere() {
     fleet.node(2).kill_agent();
     fleet.node(3).kill_agent();
     fleet.node(3).haproxy().kill();
-    wait_until("HAProxy is gone", Duration::from_secs(10), || {
+    wait_until("HAProxy has exited", Duration::from_secs(10), || {
         fleet.node(3).haproxies().is_empty()
     });
     let memory = fleet.node(3).settings().home.join("memory");
@@ -214,9 +214,9 @@ fn assert_leaves_no_core(fleet: &Fleet, number: usize) {
     let lifted = lift.status().expect("prlimit");
     assert!(lifted.success());
     process.signal(rustix::process::Signal::ABORT);
-    let ended = wait_for("an agent aborts", PATIENCE, || {
+    let ended = wait_for("the agent aborts", PATIENCE, || {
         let ended = node.with_agent(hafleet_tests::agent::Agent::ended);
-        ended.ok_or("it runs on")
+        ended.ok_or("still running")
     });
     assert_eq!(ended.signal(), Some(6), "{ended}");
     assert!(!ended.core_dumped(), "{ended}");
@@ -268,7 +268,7 @@ fn what_was_stored_in_clear_is_sealed_and_erased_by_itself() {
         wait_shown(&fleet, number, "old.example.com");
         // Each erases what it was given before the leader sealed it.
         let data = fleet.node(number).settings().data();
-        wait_until("it is erased", PATIENCE, || {
+        wait_until("the plaintext is erased", PATIENCE, || {
             files_with(&data, &mark).is_empty()
         });
     }
@@ -299,7 +299,7 @@ fn another_key_takes_the_place_of_the_first_without_a_word_of_it() {
     let rotated: v1::WriteCertificateResponse =
         fleet.client_of(follower).run(&rotate).expect_code(0).json();
     assert!(rotated.committed, "{rotated:?}");
-    wait_until("all have the new key", PATIENCE, || {
+    wait_until("all nodes have the new fleet key", PATIENCE, || {
         keys(&fleet)
             .iter()
             .zip(&before)
@@ -329,7 +329,7 @@ fn a_new_key_is_not_for_a_node_that_has_just_been_revoked() {
     }
     fleet.wait_formed();
     put(&fleet, 1, "one.example.com");
-    wait_until("all have the key", PATIENCE, || {
+    wait_until("all nodes have the fleet key", PATIENCE, || {
         keys(&fleet).iter().all(|count| *count == 1)
     });
     let number = fleet.follower();
@@ -381,7 +381,7 @@ fn a_new_key_is_not_for_a_node_that_has_just_been_revoked() {
     let id = format!("n{}", others[1]);
     let revoke = revoke.map(|word| if word == outcast_id { &*id } else { word });
     through.run(&revoke).expect_code(0);
-    wait_until("a check tells who can read the keys", PATIENCE, told);
+    wait_until("the security check reports the exposed key", PATIENCE, told);
 }
 
 /// How many fleet keys each node keeps.

@@ -120,7 +120,7 @@ fn a_certificate_of_another_node_does_not_start_an_agent() {
     fleet.node_mut(1).settings_mut().identity = other;
     let node = fleet.node(1);
     let mut agent = Agent::start(node.namespace(), node.settings());
-    wait_until("the agent ends", Duration::from_secs(20), || {
+    wait_until("the agent exits", Duration::from_secs(20), || {
         agent.ended().is_some()
     });
     assert_eq!(
@@ -132,7 +132,7 @@ fn a_certificate_of_another_node_does_not_start_an_agent() {
     let said = agent.log_tail(10);
     assert!(
         said.contains("n2") && said.contains("n1"),
-        "both names are in {said}"
+        "expected both node IDs in {said}"
     );
 }
 
@@ -202,7 +202,7 @@ fn nonsense_from_a_node_disturbs_nobody(fleet: &Fleet, first: &str) {
         "/hafleet.v1.Admin/ApplySpec",
     ] {
         let answer = stranger.call(target, path, vec![noise(200)]);
-        assert!(answer.is_err(), "{path} answered noise with {answer:?}");
+        assert!(answer.is_err(), "{path} accepted random bytes: {answer:?}");
     }
     let answer = stranger.call(target, "/hafleet.v1.Peer/Nothing", vec![vec![]]);
     assert_eq!(
@@ -214,7 +214,7 @@ fn nonsense_from_a_node_disturbs_nobody(fleet: &Fleet, first: &str) {
         assert_eq!(fleet.node(number).agent_process(), process);
         assert!(
             fleet.node(number).has_agent(),
-            "node {number} ended: {}",
+            "node {number} exited: {}",
             fleet.node(number).log_tail(10)
         );
     }

@@ -68,7 +68,7 @@ fn file(fleet: &Fleet, handover: &str) -> String {
 
 /// What becomes of the running agent.
 fn agent(fleet: &Fleet) -> Process {
-    wait_for("systemd runs an agent", PATIENCE, || {
+    wait_for("systemd runs the agent", PATIENCE, || {
         let all = fleet.node(NODE).namespace().processes();
         let mut agents = all.iter().filter(|process| process.program == "hafleet");
         match (agents.next(), agents.next()) {
@@ -137,7 +137,7 @@ fn liveness(fleet: &Fleet) -> Result<Liveness, String> {
 }
 
 fn wait_liveness(fleet: &Fleet, wanted: Liveness, within: Duration) {
-    wait_for("a node is as it should be", within, || {
+    wait_for("the node has the expected liveness", within, || {
         match liveness(fleet)? {
             found if found == wanted => Ok(()),
             other => Err(format!("{other:?}")),
@@ -166,7 +166,7 @@ fn assert_renews_itself(fleet: &Fleet, systemd: &Systemd) {
     let issuer = ["pki", "issuer", "--authority", authority];
     fleet.client().run(&issuer).expect_code(0);
     let renewed = systemd.file("/var/lib/hafleet/identity/cert.pem");
-    wait_until("it makes itself another certificate", PATIENCE, || {
+    wait_until("the agent renews its certificate", PATIENCE, || {
         renewed.exists()
     });
     fleet.wait_formed();
@@ -206,7 +206,7 @@ fn the_agents_unit_runs_confines_and_restarts_the_agent() {
         systemd.order(&["restart", UNIT]);
         wait_liveness(&fleet, Liveness::Live, PATIENCE);
         fleet.wait_formed();
-        assert_eq!(fleet.node(NODE).haproxy(), before, "HAProxy lives on");
+        assert_eq!(fleet.node(NODE).haproxy(), before, "HAProxy survives the agent restart");
         let handover = reload(&fleet, &format!("by-{strategy}"));
         assert!(handover.starts_with(strategy), "{strategy}: {handover}");
     }
@@ -216,7 +216,7 @@ fn the_agents_unit_runs_confines_and_restarts_the_agent() {
     // An agent that falls is started again.
     let before = agent(&fleet);
     before.kill();
-    wait_until("systemd starts it again", PATIENCE, || {
+    wait_until("systemd restarts the agent", PATIENCE, || {
         systemd.property(UNIT, "NRestarts") == "1"
     });
     assert_ne!(agent(&fleet), before);
@@ -226,7 +226,7 @@ fn the_agents_unit_runs_confines_and_restarts_the_agent() {
     // `systemctl reload` has HAProxy read its files again.
     let before = fleet.node(NODE).haproxy();
     systemd.order(&["reload", UNIT]);
-    wait_until("another process serves", PATIENCE, || {
+    wait_until("a new HAProxy process serves", PATIENCE, || {
         fleet.node(NODE).haproxy() != before
     });
 
@@ -258,7 +258,7 @@ fn an_agent_one_of_whose_tasks_falls_is_started_again_until_it_stays() {
     );
     systemd.order(&["daemon-reload"]);
     systemd.order(&["start", UNIT]);
-    wait_for("it falls again and again", PATIENCE, || {
+    wait_for("the agent is restarted repeatedly", PATIENCE, || {
         let restarts = systemd.property(UNIT, "NRestarts");
         match restarts.parse::<u32>() {
             Ok(2..) => Ok(()),
@@ -269,12 +269,12 @@ fn an_agent_one_of_whose_tasks_falls_is_started_again_until_it_stays() {
     assert!(log.contains("the task members panicked"), "{log}");
     fs::remove_file(systemd.file(&fault)).expect("a file of this test");
     systemd.order(&["daemon-reload"]);
-    wait_for("it stays", PATIENCE, || fleet.status_of(NODE));
+    wait_for("the agent recovers", PATIENCE, || fleet.status_of(NODE));
 
     // One that cannot do anything says why, to whoever looks at the unit.
     systemd.write(FILE, "node_id = 7\n");
     let _ = systemd.systemctl(&["restart", UNIT]);
-    wait_for("it refuses its file", PATIENCE, || {
+    wait_for("the agent rejects its configuration", PATIENCE, || {
         let log = fs::read_to_string(systemd.file(LOG)).expect("the agent's log");
         match log.contains("node_id") {
             true => Ok(()),
@@ -319,7 +319,7 @@ fn the_unit_that_the_book_prints_is_a_part_of_the_delivered_one() {
     for line in printed {
         assert!(
             delivered.contains(&line),
-            "{line:?} is not in the delivered unit"
+            "{line:?} is not in the packaged unit"
         );
     }
 }
@@ -379,7 +379,7 @@ fn haproxy_starts_after_a_boot_where_systemd_starts_it() {
     assert_eq!(
         systemd.property("haproxy.service", "NRestarts"),
         "0",
-        "at once"
+        "HAProxy starts on the first attempt"
     );
     fleet.wait_formed();
 
@@ -391,7 +391,7 @@ fn haproxy_starts_after_a_boot_where_systemd_starts_it() {
     fs::rename(&certificate, certificate.with_extension("aside")).expect("a certificate");
     systemd.order(&[&["start"], &both[..]].concat());
     fleet.wait_served_by(&[NODE], "first");
-    wait_for("its status says why", PATIENCE, || {
+    wait_for("the unit's status gives the reason", PATIENCE, || {
         let status = systemd.property(UNIT, "StatusText");
         match status.contains("cert.pem") {
             true => Ok(()),

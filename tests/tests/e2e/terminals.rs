@@ -41,7 +41,7 @@ fn with_a_rude_server() -> (Fleet, Backend) {
     let file = fleet.scratch().file("spec.yaml", &spec);
     let words = ["apply", &file.display().to_string(), "-m", SENT];
     fleet.client().run(&words).expect_code(0);
-    wait_for("the check fails", PATIENCE, || {
+    wait_for("the health check fails", PATIENCE, || {
         let servers = fleet.client().run(&["servers"]).expect_code(0);
         let is_down = servers.stdout.contains("DOWN");
         is_down.then_some(()).ok_or(servers)
@@ -95,14 +95,14 @@ fn what_others_wrote_does_nothing_to_a_terminal() {
     let list = client.run(&["overrides", "--output", "json"]);
     let list: v1::ListOverridesResponse = list.expect_code(0).json();
     let comment = list.nodes[0].provenance.clone().unwrap_or_default().comment;
-    assert_eq!(comment, SENT, "programs get it as it is");
+    assert_eq!(comment, SENT, "JSON preserves the original text");
 
     let mut screen = Terminal::start(&client, 160, &["top", "--interval", "200ms"]);
     screen.wait_shown("app/s2");
     // The server alone, and what its last check said.
     screen.press("/s2\r");
     // HAProxy forgets it when the next check begins.
-    wait_until("what the last check said is told", PATIENCE, || {
+    wait_until("the last check result is shown", PATIENCE, || {
         screen.press("\r");
         screen.shown().contains("owned\\u0007")
     });

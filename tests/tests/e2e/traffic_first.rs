@@ -45,7 +45,7 @@ fn boot(fleet: &Fleet, marker: &str) {
 fn wait_apart(fleet: &Fleet, words: &str) {
     let node = fleet.node(NODE);
     let noted = node.settings().data().join("apart.json");
-    wait_for("an agent says that it is apart", PATIENCE, || {
+    wait_for("the agent reports that it cannot join", PATIENCE, || {
         let log = node.log_tail(usize::MAX);
         let noted = fs::read_to_string(&noted).unwrap_or_default();
         match log.contains("cannot take part in its fleet") && noted.contains(words) {
@@ -113,7 +113,7 @@ fn a_node_that_boots_serves_soon_and_joins_when_what_it_lacks_is_there() {
 
 /// Waits until the status has the problem `port-taken` about `words`, or no such problem.
 fn wait_ports(fleet: &Fleet, words: Option<&str>) {
-    wait_for("ports are told", PATIENCE, || {
+    wait_for("the port problem is in the expected state", PATIENCE, || {
         let status = fleet.status_of(1)?;
         let mut problems = status.problems.iter();
         let told = problems.find(|problem| problem.id == "port-taken");
@@ -188,7 +188,7 @@ fn a_refused_spec_or_a_taken_port_keeps_nobody_from_the_rest() {
     go_down(&fleet);
     let address = fleet.node(NODE).address();
     // A process that was killed takes a moment to let go of its ports.
-    let other = wait_for("the port is free for another program", PATIENCE, || {
+    let other = wait_for("the port is released", PATIENCE, || {
         let namespace = fleet.node(NODE).namespace();
         namespace.run(|| TcpListener::bind((address, 9090)))
     });
@@ -250,7 +250,7 @@ fn certificates_in_memory_are_put_back_before_haproxy_starts() {
     fs::remove_file(&store).expect("a damaged store");
     fs::rename(&aside, &certificate).expect("a certificate");
     fleet.wait_formed();
-    wait_for("the certificate is shown again", PATIENCE, || {
+    wait_for("the certificate is presented again", PATIENCE, || {
         seen()
             .filter(|name| name == "www")
             .ok_or_else(|| fleet.node(NODE).log_tail(20))
@@ -316,7 +316,7 @@ fn a_log_that_nobody_takes_ends_and_stops_no_agent() {
             .and_then(rustix::process::Pid::from_raw)
             .expect("a process");
         rustix::process::kill_process(pid, rustix::process::Signal::TERM).expect("it runs");
-        wait_until("it ends when it is told to", PATIENCE, || {
+        wait_until("the agent exits on SIGTERM", PATIENCE, || {
             agent.try_wait().expect("a child").is_some()
         });
     }

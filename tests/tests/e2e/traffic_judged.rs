@@ -27,7 +27,7 @@ fn load(fleet: &Fleet) -> Load {
 
 /// Waits until the fleet tells the problem `id`, or until it does not.
 fn wait_told(fleet: &Fleet, id: &str, is_told: bool) -> Option<Problem> {
-    let what = format!("{id} is told: {is_told}");
+    let what = format!("{id} is reported: {is_told}");
     wait_for(&what, PATIENCE + PATIENCE, || {
         let status = fleet.status_of(1)?;
         let told = status.problems.iter().find(|problem| problem.id == id);
@@ -47,7 +47,7 @@ fn requests_that_fit_no_route_since_a_change_are_told_and_take_it_back() {
     let good = client.apply(&routed(&fleet, "/", 8101), &["--wait", "30s"]);
     let good = written(&good);
     let load = load(&fleet);
-    wait_for("all nodes have served", PATIENCE, || {
+    wait_for("all nodes have served requests", PATIENCE, || {
         let query = "lbs.all(lb, sum(lb.frontends.map(f, f.hrsp_2xx)) > 100)";
         let asked = client.run(&["query", query]);
         match asked.stdout.trim() {
@@ -110,14 +110,14 @@ fn the_load_balancer_is_named_whose_connections_fail_behind_retries() {
     let begun = Instant::now();
     let told = wait_told(&fleet, "lb-worse", true).expect("a problem");
     let took = begun.elapsed();
-    assert!(took < Duration::from_secs(60), "named after {took:?}");
+    assert!(took < Duration::from_secs(60), "reported after {took:?}");
     assert_eq!(told.node_ids, ["n3"], "{told:?}");
     assert_eq!(told.next_step, "hafleet node drain n3");
 
     let outcome = load.stop();
     assert!(
         outcome.failed() * 100 < outcome.sent,
-        "retries hide it: {outcome}"
+        "retries should hide the failures: {outcome}"
     );
     assert!(
         outcome.percentile(50.0) < Duration::from_secs(1),

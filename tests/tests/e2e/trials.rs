@@ -94,7 +94,7 @@ fn a_rolling_upgrade() {
     eprintln!("{upgrade}");
     upgrade.assert_kept();
     for number in trial.fleet().numbers() {
-        wait_for("the last weight is everywhere", PATIENCE, || {
+        wait_for("the node has the last weight", PATIENCE, || {
             let listed = trial.fleet().client_of(number);
             let listed = listed
                 .run(&["overrides", "--output", "json"])
@@ -111,7 +111,7 @@ fn a_rolling_upgrade() {
 /// Gives a server a weight by hand, through node `asked`.
 fn weigh(fleet: &Fleet, asked: usize, weight: u32) {
     let weight = weight.to_string();
-    wait_for("a weight is taken", PATIENCE, || {
+    wait_for("the weight is accepted", PATIENCE, || {
         let client = fleet.client_of(asked);
         let finished = client.run(&["server", "weight", "app/s0", &weight]);
         (finished.code == Some(0)).then_some(()).ok_or(finished)
@@ -131,7 +131,7 @@ fn next_to_upgrade(fleet: &Fleet, earlier: &BTreeSet<usize>) -> Option<usize> {
 fn applies_in_a_row() {
     let trial = Trial::of(Fleet::builder().start());
     let count = env::var("HAFLEET_APPLIES").map_or(20, |count| count.parse().expect("a number"));
-    let applies = trial.judge("applies in a row", [], || {
+    let applies = trial.judge("consecutive applies", [], || {
         for _ in 0..count {
             trial.write_when_taken(&trial.fleet().numbers(), &[]);
         }
@@ -168,7 +168,7 @@ fn a_spec_of_five_megabytes() {
 
 /// Applies `spec` through node `number`; again where the leader was too busy with it to prove that it lives.
 fn apply_when_taken(fleet: &Fleet, number: usize, spec: &str) -> String {
-    wait_for("a write is taken", PATIENCE, || {
+    wait_for("the write is accepted", PATIENCE, || {
         let finished = fleet.client_of(number).apply(spec, &[]);
         if finished.code == Some(0) {
             Ok(written(&finished))

@@ -51,7 +51,7 @@ fn a_machine_that_was_tried_alone_takes_what_the_fleet_has_when_it_joins() {
     joining.tell_seeds(true);
     joining.start_agent();
     for number in fleet.numbers() {
-        let status = wait_for("all have the fleet's, and know the other", PATIENCE, || {
+        let status = wait_for("the node has the fleet's spec and lists the conflict", PATIENCE, || {
             let status = fleet.status_of(number)?;
             let is_so = revision(status.spec.as_ref()) == newest
                 && status.nodes.len() == ALONE

@@ -173,7 +173,7 @@ fn servers_in_ec2_by_tag() {
     });
     reader.serve(&format!("{address}:8080"), "app1");
     reader.follow();
-    wait_for("the instance is found", PATIENCE, || {
+    wait_for("the instance is discovered", PATIENCE, || {
         let sources = reader
             .machine("lb1")
             .run("env", &["HOME=/root", "hafleet", "sources"]);
@@ -234,14 +234,14 @@ fn wait_moving(reader: &Reader, names: &[&str]) {
 }
 
 fn wait_served_at(reader: &Reader, last: u8, names: &[&str]) {
-    wait_for("the address moves", PATIENCE, || {
+    wait_for("the VIP is on the expected machine", PATIENCE, || {
         let has_it = |name: &&str| {
             let addresses = reader.machine(name).run("ip", &["-brief", "address"]);
             addresses.text.contains(&format!("192.0.2.{last}/"))
         };
         let holders: Vec<_> = ["lb1", "lb2"].into_iter().filter(has_it).collect();
         if holders.len() != 1 || !names.contains(&holders[0]) {
-            return Err(format!("{holders:?} have it"));
+            return Err(format!("the VIP is held by {holders:?}"));
         }
         let web = ([192, 0, 2, last], 80).into();
         let answer = ask_from(&reader.site.outside, web, Duration::from_secs(1));

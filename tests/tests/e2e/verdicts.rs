@@ -69,7 +69,7 @@ fn rollout(fleet: &Fleet) -> v1::GetRolloutResponse {
 }
 
 fn wait_for_wave(fleet: &Fleet, wave: u32) {
-    wait_until("the wave begins", PATIENCE, || {
+    wait_until("the wave starts", PATIENCE, || {
         rollout(fleet)
             .rollout
             .is_some_and(|rollout| rollout.wave == wave)

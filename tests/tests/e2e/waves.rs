@@ -146,11 +146,11 @@ fn what_other_nodes_would_refuse_does_not_stay() {
     let second = in_waves(&fleet.spec(&marker), 4);
     fleet.client().apply(&second, &[]).expect_code(0);
     std::fs::remove_file(&page).expect("the page can go");
-    wait_for("the end of the rollout", PATIENCE, || {
+    wait_for("the rollout is rolled back", PATIENCE, || {
         let last = rollout(&fleet).taken_back;
         match last.filter(|last| last.harmful) {
             Some(_) => Ok(()),
-            None => Err("nothing was taken back".to_owned()),
+            None => Err("no rollback yet".to_owned()),
         }
     });
     fleet.wait_served("first");

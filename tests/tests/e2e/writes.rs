@@ -27,11 +27,11 @@ fn a_write_through_a_follower_reaches_every_node() {
             .expect_code(0);
         assert_eq!(held.json::<v1::GetSpecResponse>().spec, spec);
     }
-    assert_eq!(fleet.leader(), leader, "a write does not change who leads");
+    assert_eq!(fleet.leader(), leader, "a write does not change the leader");
     let author = &revisions(&fleet)[0].author;
     assert_eq!(
         author, "ada (admin)",
-        "a forwarded write is by who asked for it"
+        "a forwarded write is attributed to its original caller"
     );
 }
 

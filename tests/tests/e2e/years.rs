@@ -178,7 +178,7 @@ impl Years {
             .collect();
         addresses.sort();
         for machine in &self.machines {
-            wait_for("a fleet is as it should be", PATIENCE, || {
+            wait_for("status and DNS are as expected", PATIENCE, || {
                 let said = self.hafleet(machine, "status");
                 let published = self.knot.addresses("www.example.com.");
                 let is_so = said
@@ -244,7 +244,7 @@ impl Years {
         for day in days {
             self.go_to(*day);
             self.assert_works();
-            eprintln!("day {day}: all is well");
+            eprintln!("day {day}: healthy");
         }
     }
 }
@@ -256,7 +256,7 @@ impl Drop for Years {
                 let log = machine.read(LOG);
                 let lines: Vec<_> = log.lines().rev().take(40).collect();
                 let lines: Vec<_> = lines.into_iter().rev().collect();
-                eprintln!("--- {} says last:\n{}", machine.name, lines.join("\n"));
+                eprintln!("--- end of the log of {}:\n{}", machine.name, lines.join("\n"));
             }
         }
     }
@@ -302,7 +302,7 @@ fn a_machine_that_was_off_for_a_year_comes_back_by_itself() {
     // Many machines begin in the past, until a time server has answered.
     clock::write(&years.clock, -2_500 * DAY);
     off.systemd.order(&["start", UNIT]);
-    wait_for("an agent waits for the time", PATIENCE, || {
+    wait_for("the agent waits for a valid clock", PATIENCE, || {
         let said = off.systemd.property(UNIT, "StatusText");
         let waits = said.contains("is not valid before");
         waits.then_some(()).ok_or(said)
@@ -329,7 +329,7 @@ fn who_was_removed_comes_back_for_a_month_and_then_by_a_token() {
         if comes_back {
             years.machines.push(removed);
         } else {
-            wait_for("who is out is told the way back", PATIENCE, || {
+            wait_for("status explains how to rejoin", PATIENCE, || {
                 let said = years.hafleet(&removed, "status").text;
                 let is_told = said.contains("hafleet init --join");
                 is_told.then_some(()).ok_or(said)
@@ -344,7 +344,7 @@ fn who_was_removed_comes_back_for_a_month_and_then_by_a_token() {
 #[ignore = "needs root"]
 fn clocks_of_thirty_two_bits_may_end() {
     if !is_long() {
-        eprintln!("left out: `make test-long` goes beyond the year 2037");
+        eprintln!("skipped: only `make test-long` runs past the year 2037");
         return;
     }
     let begun = "2037-12-01T00:00:00Z".parse().expect("a time");

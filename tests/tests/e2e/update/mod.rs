@@ -203,7 +203,7 @@ fn haproxy_follows_the_instances_and_is_left_alone_between() {
     assert!(after.stdout.contains("HAProxy reloaded"), "{after}");
     desk.expect_served(&[&one, &two]);
     assert_ne!(desk.pid(), Some(pid));
-    wait_until("the process before ends", LIMIT, || {
+    wait_until("the old process exits", LIMIT, || {
         Process::find(pid).is_none()
     });
     assert_eq!(
@@ -306,7 +306,7 @@ backend servers
     // It was launched just now.
     desk.update(&[&update[..], &["--delay", "3600"]].concat())
         .expect_refusal(3, &["no running instance"]);
-    wait_for("it is two seconds old", LIMIT, || {
+    wait_for("the instance is two seconds old", LIMIT, || {
         let done = desk.update(&[&update[..], &["--delay", "2", "--sleep", "0"]].concat());
         match done.code {
             Some(0) => Ok(()),
@@ -338,7 +338,7 @@ fn at_an_interval_it_goes_on_through_faults_until_it_is_told_to_end() {
         .unwrap();
     let serves = |ids: &[&str]| {
         let ids = sorted(ids);
-        wait_for("HAProxy follows", LIMIT, || match desk.served() {
+        wait_for("HAProxy serves the expected instances", LIMIT, || match desk.served() {
             Ok(served) if served == ids => Ok(()),
             other => Err(format!("{other:?}")),
         });
@@ -351,9 +351,9 @@ fn at_an_interval_it_goes_on_through_faults_until_it_is_told_to_end() {
     serves(&[&one, &two]);
     let process = Process::find(child.id()).unwrap();
     process.signal(Signal::TERM);
-    let status = wait_for("the end", LIMIT, || match child.try_wait().unwrap() {
+    let status = wait_for("the command exits", LIMIT, || match child.try_wait().unwrap() {
         Some(status) => Ok(status),
-        None => Err("it runs"),
+        None => Err("still running"),
     });
     assert_eq!(status.code(), Some(0));
     desk.expect_served(&[&one, &two]);

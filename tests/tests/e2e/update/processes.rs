@@ -39,10 +39,10 @@ fn a_reload_that_failed_is_tried_again() {
     desk.write_template(&[&bind(own), &bind(other)]);
     for _ in 0..2 {
         desk.refuses(&WEB, 1, &["the next update tries again"]);
-        assert!(desk.config().contains(&bind(other)), "it is written");
+        assert!(desk.config().contains(&bind(other)), "the configuration is written");
         expect_served();
     }
-    assert!(Process::find(pid.unwrap()).is_some(), "the old one goes on");
+    assert!(Process::find(pid.unwrap()).is_some(), "the old process keeps running");
     drop(taken);
     let last = desk.update(&WEB).expect_code(0);
     assert!(last.stdout.contains("HAProxy reloaded"), "{last}");
@@ -92,7 +92,7 @@ fn a_master_is_reloaded_as_a_master_and_what_is_watched_over_is_left_alone() {
     // The file is there; the process is to be somebody else's.
     let daemon = Process::find(desk.pid().unwrap()).unwrap();
     daemon.signal(Signal::KILL);
-    wait_until("it ends", LIMIT, || Process::find(daemon.pid).is_none());
+    wait_until("the daemon exits", LIMIT, || Process::find(daemon.pid).is_none());
     fs::remove_file(desk.path("haproxy.pid")).unwrap();
 
     let foreground = Watched::start(&desk, "-db");
@@ -111,7 +111,7 @@ fn a_master_is_reloaded_as_a_master_and_what_is_watched_over_is_left_alone() {
         if let Some(added) = &added {
             desk.expect_served(&[&one, &two, added]);
         }
-        assert_eq!(desk.pid(), Some(id), "the same master");
+        assert_eq!(desk.pid(), Some(id), "the master process is unchanged");
         assert!(Process::find(id).is_some());
         desk.write_template(&["http-response set-header changed yes"]);
     }
