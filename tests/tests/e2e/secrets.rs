@@ -1,4 +1,5 @@
-//! The keys of the traffic's certificates: served by every node, and to be found nowhere.
+//! Private keys of TLS certificates: every node serves with them, and they never appear on disk, in logs, in output or
+//! on the network.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -19,7 +20,8 @@ use hafleet_tests::{Fleet, wait_for, wait_until};
 
 const TLS_PORT: u16 = 8443;
 
-/// A fleet whose certificates' files are not below `data`, as if that were the disk and they were in memory.
+/// Prepares a fleet with trace logging and a `secrets_dir` outside `data`. The tests treat `data` as the disk and
+/// `memory` as a tmpfs.
 fn prepare(nodes: u8) -> Fleet {
     let builder = Fleet::builder().nodes(nodes).settings(|settings| {
         let memory = settings.home.join("memory");
@@ -43,16 +45,16 @@ fn spec(fleet: &Fleet, marker: &str) -> String {
     fleet.spec(marker).replacen("    binds:\n", &bind, 1)
 }
 
-/// Gives the fleet a certificate, and returns a part of its key that nothing else has in it.
-fn put(fleet: &Fleet, through: usize, name: &str) -> String {
-    let made = Certificate::make(fleet.scratch().directory(name), name, "ec:prime256v1");
-    let files = ["key.pem", "chain.pem", "cert.pem"].map(|file| made.file(file));
-    let mut words = vec!["certificate", "put", "www.pem", "--output", "json"];
-    words.extend(files.iter().map(String::as_str));
+/// Uploads a new certificate for `name` through node `number`, and returns a unique fragment of its private key.
+fn put(fleet: &Fleet, number: usize, name: &str) -> String {
+    let certificate = Certificate::make(fleet.scratch().directory(name), name, "ec:prime256v1");
+    let files = ["key.pem", "chain.pem", "cert.pem"].map(|file| certificate.file(file));
+    let mut args = vec!["certificate", "put", "www.pem", "--output", "json"];
+    args.extend(files.iter().map(String::as_str));
     let written: v1::WriteCertificateResponse =
-        fleet.client_of(through).run(&words).expect_code(0).json();
+        fleet.client_of(number).run(&args).expect_code(0).json();
     assert!(written.committed, "{written:?}");
-    let key = fs::read_to_string(made.file("key.pem")).expect("a key");
+    let key = fs::read_to_string(certificate.file("key.pem")).expect("a key");
     let line = key.lines().nth(1).expect("a line of the key");
     line[24..].to_owned()
 }
@@ -60,65 +62,66 @@ fn put(fleet: &Fleet, through: usize, name: &str) -> String {
 fn wait_shown(fleet: &Fleet, number: usize, name: &str) {
     let address: SocketAddr = (fleet.node(number).address(), TLS_PORT).into();
     wait_for("the node presents the certificate", PATIENCE, || {
-        let seen = shown(&fleet.client(), fleet.outside(), address);
-        match seen.as_deref() == Some(name) {
+        let presented = shown(&fleet.client(), fleet.outside(), address);
+        match presented.as_deref() == Some(name) {
             true => Ok(()),
             false => Err(format!(
-                "node {number} presents {seen:?}, not {name}: {}",
+                "node {number} presents {presented:?}, not {name}: {}",
                 fleet.node(number).log_tail(5)
             )),
         }
     });
 }
 
-/// All files below `directory` that have `mark` in them.
-fn files_with(directory: &Path, mark: &str) -> Vec<PathBuf> {
-    let mut found = Vec::new();
+/// Returns all files under `directory` that contain `needle`.
+fn files_with(directory: &Path, needle: &str) -> Vec<PathBuf> {
+    let mut paths = Vec::new();
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         let path = entry.path();
-        let kind = entry.file_type().expect("a type");
-        if kind.is_dir() {
-            found.extend(files_with(&path, mark));
-        } else if kind.is_file() && has(&fs::read(&path).unwrap_or_default(), mark) {
-            found.push(path);
+        let file_type = entry.file_type().expect("a type");
+        if file_type.is_dir() {
+            paths.extend(files_with(&path, needle));
+        } else if file_type.is_file() && has(&fs::read(&path).unwrap_or_default(), needle) {
+            paths.push(path);
         }
     }
-    found
+    paths
 }
 
-fn has(bytes: &[u8], mark: &str) -> bool {
+fn has(bytes: &[u8], needle: &str) -> bool {
     bytes
-        .windows(mark.len())
-        .any(|window| window == mark.as_bytes())
+        .windows(needle.len())
+        .any(|window| window == needle.as_bytes())
 }
 
-/// Fails if `mark` is on a node's disk, in its log, in an argument or the environment of a process, or in an answer.
-fn assert_nowhere(fleet: &Fleet, mark: &str) {
+/// Asserts that `key_fragment` is not on any node's disk, in a log, in the arguments or environment of a process, or in
+/// a response.
+fn assert_nowhere(fleet: &Fleet, key_fragment: &str) {
     for number in fleet.numbers() {
         let node = fleet.node(number);
         let home = &node.settings().home;
-        assert_eq!(files_with(&home.join("data"), mark), Vec::<PathBuf>::new());
-        assert_eq!(files_with(&home.join("run"), mark), Vec::<PathBuf>::new());
+        assert_eq!(files_with(&home.join("data"), key_fragment), Vec::<PathBuf>::new());
+        assert_eq!(files_with(&home.join("run"), key_fragment), Vec::<PathBuf>::new());
         let log = fs::read(node.settings().log()).expect("a log");
-        assert!(!has(&log, mark), "the log of node {number} contains the key");
+        assert!(!has(&log, key_fragment), "the log of node {number} contains the key");
         for process in node.namespace().processes() {
             for file in ["cmdline", "environ"] {
                 let path = format!("/proc/{}/{file}", process.pid);
                 let bytes = fs::read(path).unwrap_or_default();
-                assert!(!has(&bytes, mark), "{file} of {process:?} contains the key");
+                assert!(!has(&bytes, key_fragment), "{file} of {process:?} contains the key");
             }
         }
-        let peers = Stranger::new(node, &node.settings().identity);
+        let peer = Stranger::new(node, &node.settings().identity);
         for kind in ["spec", "endpoints", "overrides", "secrets"] {
             let length = u8::try_from(kind.len()).expect("a short name");
             let request = [&[0x0a, length], kind.as_bytes()].concat();
             let path = "/hafleet.v1.Peer/FetchDocument";
-            if let Ok(answer) = peers.call(node, path, vec![request]) {
-                assert!(!has(&answer, mark), "the {kind} document contains the key in plaintext");
+            if let Ok(response) = peer.call(node, path, vec![request]) {
+                assert!(!has(&response, key_fragment), "the {kind} document contains the key in plaintext");
             }
         }
     }
-    for words in [
+    for args in [
         &["status"][..],
         &["certificate", "list"],
         &["certificate", "show", "www.pem"],
@@ -129,29 +132,29 @@ fn assert_nowhere(fleet: &Fleet, mark: &str) {
         &["sources"],
         &["overrides"],
     ] {
-        for form in ["json", "text"] {
-            let words = [words, &["--output", form]].concat();
-            let answer = fleet.client_of(1).run(&words);
-            let said = format!("{}{}", answer.stdout, answer.stderr);
-            assert!(!said.contains(mark), "{words:?} prints the key");
+        for format in ["json", "text"] {
+            let args = [args, &["--output", format]].concat();
+            let response = fleet.client_of(1).run(&args);
+            let output = format!("{}{}", response.stdout, response.stderr);
+            assert!(!output.contains(key_fragment), "{args:?} prints the key");
         }
     }
 }
 
-/// Fails if `mark` is anywhere but in the files that HAProxy reads, where it has to be.
-fn assert_only_in_memory(fleet: &Fleet, mark: &str) {
+/// Asserts that `key_fragment` is in the files that HAProxy reads, and nowhere else.
+fn assert_only_in_memory(fleet: &Fleet, key_fragment: &str) {
     for number in fleet.numbers() {
         let memory = fleet.node(number).settings().home.join("memory");
-        assert_ne!(files_with(&memory, mark), Vec::<PathBuf>::new());
+        assert_ne!(files_with(&memory, key_fragment), Vec::<PathBuf>::new());
     }
-    assert_nowhere(fleet, mark);
+    assert_nowhere(fleet, key_fragment);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_key_is_served_by_every_node_and_found_nowhere() {
+fn private_key_reaches_every_node_without_leaking() {
     let fleet = prepare(3);
-    let wires: Vec<_> = fleet
+    let captures: Vec<_> = fleet
         .numbers()
         .into_iter()
         .map(|number| Wire::tap(fleet.node(number).namespace()))
@@ -159,37 +162,37 @@ fn a_key_is_served_by_every_node_and_found_nowhere() {
     fleet.node(1).start_agent();
     fleet.node(2).start_agent();
     fleet.leader_among(&[1, 2]);
-    let mark = put(&fleet, 1, "one.example.com");
+    let key_fragment = put(&fleet, 1, "one.example.com");
     let revision = fleet.apply(1, &spec(&fleet, "first"));
     fleet.wait_applied(&[1, 2], &revision);
 
-    // A node that comes after it was sealed is given the key, and goes on alone with it.
+    // A node that joins after the secrets were encrypted receives the fleet key, and can later start alone with it.
     fleet.node(3).start_agent();
     fleet.wait_formed();
     fleet.wait_converged(&revision);
     for number in fleet.numbers() {
         wait_shown(&fleet, number, "one.example.com");
     }
-    assert_only_in_memory(&fleet, &mark);
-    // Whoever listens hears the answers to clients, and nothing of the key, nor what agents tell each other.
+    assert_only_in_memory(&fleet, &key_fragment);
+    // A packet capture has the responses to clients, but neither the key nor any plaintext traffic between agents.
     fleet.wait_served("first");
-    for (number, wire) in fleet.numbers().into_iter().zip(&wires) {
-        assert!(wire.has(MARKER), "nothing was captured at node {number}");
-        for secret in [mark.as_str(), "hafleet.v1.Peer", "data_plane", "www.pem"] {
+    for (number, capture) in fleet.numbers().into_iter().zip(&captures) {
+        assert!(capture.has(MARKER), "nothing was captured at node {number}");
+        for secret in [key_fragment.as_str(), "hafleet.v1.Peer", "data_plane", "www.pem"] {
             assert!(
-                !wire.has(secret),
+                !capture.has(secret),
                 "{secret} is on the wire of node {number}"
             );
         }
     }
-    drop(wires);
-    let core = fleet.node(1).agent_process().pid;
-    let limits = fs::read_to_string(format!("/proc/{core}/limits")).expect("limits");
+    drop(captures);
+    let pid = fleet.node(1).agent_process().pid;
+    let limits = fs::read_to_string(format!("/proc/{pid}/limits")).expect("limits");
     let line = limits.lines().find(|line| line.contains("core file size"));
-    let soft = line.and_then(|line| line.split_whitespace().nth(4));
-    assert_eq!(soft, Some("0"), "{limits}");
+    let soft_limit = line.and_then(|line| line.split_whitespace().nth(4));
+    assert_eq!(soft_limit, Some("0"), "{limits}");
 
-    // Alone, with nothing but its disk.
+    // The node starts alone, with only the contents of its disk.
     fleet.node(1).kill_agent();
     fleet.node(2).kill_agent();
     fleet.node(3).kill_agent();
@@ -204,95 +207,95 @@ fn a_key_is_served_by_every_node_and_found_nowhere() {
     assert_leaves_no_core(&fleet, 3);
 }
 
-/// Fails if an agent that aborts leaves its memory in a file, though its limit on that was lifted.
+/// Asserts that an aborting agent dumps no core, even with an unlimited core file size.
 fn assert_leaves_no_core(fleet: &Fleet, number: usize) {
     let node = fleet.node(number);
     let process = node.agent_process();
     let pid = process.pid.to_string();
-    let mut lift = Command::new("prlimit");
-    lift.args(["--pid", &pid, "--core=unlimited:unlimited"]);
-    let lifted = lift.status().expect("prlimit");
-    assert!(lifted.success());
+    let mut prlimit = Command::new("prlimit");
+    prlimit.args(["--pid", &pid, "--core=unlimited:unlimited"]);
+    let prlimit_status = prlimit.status().expect("prlimit");
+    assert!(prlimit_status.success());
     process.signal(rustix::process::Signal::ABORT);
-    let ended = wait_for("the agent aborts", PATIENCE, || {
-        let ended = node.with_agent(hafleet_tests::agent::Agent::ended);
-        ended.ok_or("still running")
+    let exit_status = wait_for("the agent aborts", PATIENCE, || {
+        let exit_status = node.with_agent(hafleet_tests::agent::Agent::ended);
+        exit_status.ok_or("still running")
     });
-    assert_eq!(ended.signal(), Some(6), "{ended}");
-    assert!(!ended.core_dumped(), "{ended}");
+    assert_eq!(exit_status.signal(), Some(6), "{exit_status}");
+    assert!(!exit_status.core_dumped(), "{exit_status}");
 }
 
-/// Hands node `number` secrets in clear, as a leader did of a version that sealed none, and the node stores them. Returns a
-/// part of the key.
+/// Replicates a plaintext secrets document to node `number`, as a leader from before encryption did. Returns a fragment
+/// of the private key.
 fn hand_over_in_clear(fleet: &Fleet, number: usize, name: &str) -> String {
-    let made = Certificate::make(fleet.scratch().directory(name), name, "ec:prime256v1");
-    let part = |file: &str| fs::read_to_string(made.file(file)).expect("a part of a PEM");
-    let pem = [part("cert.pem"), part("chain.pem"), part("key.pem")].concat();
+    let certificate = Certificate::make(fleet.scratch().directory(name), name, "ec:prime256v1");
+    let read = |file: &str| fs::read_to_string(certificate.file(file)).expect("a part of a PEM");
+    let pem = [read("cert.pem"), read("chain.pem"), read("key.pem")].concat();
     let body = serde_json::json!({ "version": 1, "certificates": { "www.pem": { "pem": pem } } });
     let body = body.to_string();
     let status = fleet.status_of(number).expect("it answers");
     let term = status.leadership.unwrap_or_default().term + 1;
     let digest = Digest::of(body.as_bytes()).to_string();
     // StoreDocumentRequest, Document, Header and Stamp of peer.proto.
-    let stamp = [varying(1, term), varying(2, 1), field(3, digest.as_bytes())].concat();
+    let revision_id = [varying(1, term), varying(2, 1), field(3, digest.as_bytes())].concat();
     let header = [
         field(1, b"secrets"),
-        field(2, &stamp),
+        field(2, &revision_id),
         field(4, b"ada (admin)"),
     ];
     let document = [field(1, &header.concat()), field(2, body.as_bytes())].concat();
     let request = [varying(1, term), field(2, &document)].concat();
-    let speaker = Stranger::new(fleet.node(2), &fleet.node(2).settings().identity);
+    let peer = Stranger::new(fleet.node(2), &fleet.node(2).settings().identity);
     let path = "/hafleet.v1.Peer/StoreDocument";
-    let answer = speaker.call(fleet.node(number), path, vec![request]);
-    assert_eq!(answer.as_deref().ok(), Some(&[8, 1][..]), "{answer:?}");
-    let key = part("key.pem");
+    let response = peer.call(fleet.node(number), path, vec![request]);
+    assert_eq!(response.as_deref().ok(), Some(&[8, 1][..]), "{response:?}");
+    let key = read("key.pem");
     let line = key.lines().nth(1).expect("a line of the key");
     line[24..].to_owned()
 }
 
 #[test]
 #[ignore = "needs root"]
-fn what_was_stored_in_clear_is_sealed_and_erased_by_itself() {
+fn plaintext_secrets_are_encrypted_and_erased_automatically() {
     let fleet = prepare(2);
     for number in fleet.numbers() {
         fleet.node(number).start_agent();
     }
     fleet.wait_formed();
     let leader = fleet.leader();
-    let mark = hand_over_in_clear(&fleet, leader, "old.example.com");
+    let key_fragment = hand_over_in_clear(&fleet, leader, "old.example.com");
     let erased = "what was stored before it was sealed is erased";
     fleet.node(leader).wait_logged(erased);
     fleet.apply_everywhere(1, &spec(&fleet, "first"));
     for number in fleet.numbers() {
         wait_shown(&fleet, number, "old.example.com");
-        // Each erases what it was given before the leader sealed it.
+        // Each node erases the plaintext that it received before the leader encrypted the document.
         let data = fleet.node(number).settings().data();
         wait_until("the plaintext is erased", PATIENCE, || {
-            files_with(&data, &mark).is_empty()
+            files_with(&data, &key_fragment).is_empty()
         });
     }
-    assert_only_in_memory(&fleet, &mark);
-    // Nor after a start with nothing but the disk.
+    assert_only_in_memory(&fleet, &key_fragment);
+    // The plaintext does not reappear after a restart.
     for number in fleet.numbers() {
         fleet.restart(number);
     }
     fleet.wait_formed();
-    assert_only_in_memory(&fleet, &mark);
+    assert_only_in_memory(&fleet, &key_fragment);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn another_key_takes_the_place_of_the_first_without_a_word_of_it() {
+fn rotation_and_replacement_leak_no_keys() {
     let fleet = prepare(2);
     for number in fleet.numbers() {
         fleet.node(number).start_agent();
     }
     fleet.wait_formed();
     let rotate = ["secrets", "rotate-key", "--output", "json"];
-    let refused = fleet.client_of(1).run(&rotate).expect_code(2);
-    refused.expect_complaint(&["certificate put"]);
-    let mark = put(&fleet, 1, "one.example.com");
+    let rejected = fleet.client_of(1).run(&rotate).expect_code(2);
+    rejected.expect_complaint(&["certificate put"]);
+    let key_fragment = put(&fleet, 1, "one.example.com");
     fleet.apply_everywhere(1, &spec(&fleet, "first"));
     let before = keys(&fleet);
     let follower = fleet.follower();
@@ -303,17 +306,17 @@ fn another_key_takes_the_place_of_the_first_without_a_word_of_it() {
         keys(&fleet)
             .iter()
             .zip(&before)
-            .all(|(now, before)| *now == before + 1)
+            .all(|(count, before)| *count == before + 1)
     });
     for number in fleet.numbers() {
         wait_shown(&fleet, number, "one.example.com");
     }
-    let other = put(&fleet, follower, "two.example.com");
+    let new_fragment = put(&fleet, follower, "two.example.com");
     for number in fleet.numbers() {
         wait_shown(&fleet, number, "two.example.com");
     }
-    assert_nowhere(&fleet, &mark);
-    assert_only_in_memory(&fleet, &other);
+    assert_nowhere(&fleet, &key_fragment);
+    assert_only_in_memory(&fleet, &new_fragment);
     let eve = fleet.authority().person("eve", "operator");
     assert!(eve.exists());
     let denied = fleet.client_as("eve", &[1]).run(&rotate);
@@ -322,7 +325,7 @@ fn another_key_takes_the_place_of_the_first_without_a_word_of_it() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_new_key_is_not_for_a_node_that_has_just_been_revoked() {
+fn rotated_key_is_withheld_from_a_just_revoked_node() {
     let fleet = prepare(3);
     for number in fleet.numbers() {
         fleet.node(number).start_agent();
@@ -335,25 +338,25 @@ fn a_new_key_is_not_for_a_node_that_has_just_been_revoked() {
     let number = fleet.follower();
     let others = fleet.numbers().into_iter().filter(|other| *other != number);
     let others: Vec<_> = others.collect();
-    let outcast = Stranger::new(fleet.node(number), &fleet.node(number).settings().identity);
+    let revoked_node = Stranger::new(fleet.node(number), &fleet.node(number).settings().identity);
 
-    // One right after the other, as a person or a script does it.
-    let outcast_id = format!("n{number}");
-    let authority = fleet.authority().directory();
-    let authority = authority.to_str().expect("a path of plain characters");
+    // The key is rotated immediately after the revocation, as an operator or a script would do it.
+    let revoked_id = format!("n{number}");
+    let ca_directory = fleet.authority().directory();
+    let ca_directory = ca_directory.to_str().expect("a path of plain characters");
     let revoke = [
         "pki",
         "revoke",
         "--node",
-        &outcast_id,
+        &revoked_id,
         "--publish",
         "--authority",
-        authority,
+        ca_directory,
     ];
-    let through = fleet.client_of(others[0]);
-    through.run(&revoke).expect_code(0);
+    let client = fleet.client_of(others[0]);
+    client.run(&revoke).expect_code(0);
     let rotate = ["certificate", "rotate-key", "--output", "json"];
-    let rotated: v1::WriteCertificateResponse = through.run(&rotate).expect_code(0).json();
+    let rotated: v1::WriteCertificateResponse = client.run(&rotate).expect_code(0).json();
     assert!(rotated.committed, "{rotated:?}");
 
     for other in others.clone() {
@@ -361,32 +364,32 @@ fn a_new_key_is_not_for_a_node_that_has_just_been_revoked() {
         let path = "/hafleet.v1.Peer/FetchDocument";
         let document = peer.call(fleet.node(other), path, vec![field(1, b"secrets")]);
         let document = document.expect("the secrets, sealed");
-        for known in fleet.numbers() {
-            let is_sealed_to = has(&document, &format!("\"n{known}\""));
-            assert_eq!(is_sealed_to, known != number, "n{known}");
+        for recipient in fleet.numbers() {
+            let is_recipient = has(&document, &format!("\"n{recipient}\""));
+            assert_eq!(is_recipient, recipient != number, "n{recipient}");
         }
         let path = "/hafleet.v1.Peer/ShareKey";
-        let refused = outcast.call(fleet.node(other), path, vec![Vec::new()]);
-        let refused = refused.expect_err("nobody gives it a key");
-        assert!(refused.message().contains("has been revoked"), "{refused}");
+        let rejected = revoked_node.call(fleet.node(other), path, vec![Vec::new()]);
+        let rejected = rejected.expect_err("nobody gives it a key");
+        assert!(rejected.message().contains("has been revoked"), "{rejected}");
     }
     assert_eq!(keys(&fleet)[number - 1], 1);
 
-    // Until there is a new key, it is told that a revoked node has this one.
-    let told = || {
-        let check = through.run(&["check", "security"]).stdout;
+    // Until the next rotation, the security check reports that a revoked node has the current key.
+    let is_reported = || {
+        let check = client.run(&["check", "security"]).stdout;
         check.contains("[secrets-of-revoked]")
     };
-    assert!(!told());
+    assert!(!is_reported());
     let id = format!("n{}", others[1]);
-    let revoke = revoke.map(|word| if word == outcast_id { &*id } else { word });
-    through.run(&revoke).expect_code(0);
-    wait_until("the security check reports the exposed key", PATIENCE, told);
+    let revoke = revoke.map(|arg| if arg == revoked_id { &*id } else { arg });
+    client.run(&revoke).expect_code(0);
+    wait_until("the security check reports the exposed key", PATIENCE, is_reported);
 }
 
-/// How many fleet keys each node keeps.
+/// Returns the number of fleet keys that each node stores.
 fn keys(fleet: &Fleet) -> Vec<usize> {
-    let of = |number: usize| {
+    let count_keys = |number: usize| {
         let path = fleet
             .node(number)
             .settings()
@@ -395,5 +398,5 @@ fn keys(fleet: &Fleet) -> Vec<usize> {
         let text = fs::read_to_string(path).unwrap_or_default();
         text.matches("\"share\"").count()
     };
-    fleet.numbers().into_iter().map(of).collect()
+    fleet.numbers().into_iter().map(count_keys).collect()
 }

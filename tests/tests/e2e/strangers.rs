@@ -1,4 +1,4 @@
-//! Peers that are not of the fleet, and peers that are but speak nonsense.
+//! Callers from outside the fleet, and fleet members that send malformed data.
 
 use std::process::Command;
 use std::time::Duration;
@@ -9,10 +9,10 @@ use hafleet_tests::stranger::Stranger;
 use hafleet_tests::{Client, Fleet, wait_until};
 use tonic::Code;
 
-/// HTTP/2's opening by the client (RFC 9113 section 3.4): the preface and an empty SETTINGS frame.
+/// The HTTP/2 client connection preface (RFC 9113 section 3.4), including an empty SETTINGS frame.
 const OPENING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
-/// Bytes that repeat for no reason: the same in every run.
+/// Returns deterministic pseudo-random bytes.
 fn noise(length: usize) -> Vec<u8> {
     let mut state = 0x9e37_79b9_u32;
     let next = |_| {
@@ -24,7 +24,7 @@ fn noise(length: usize) -> Vec<u8> {
 
 #[test]
 #[ignore = "needs root"]
-fn whoever_is_not_of_the_fleet_gets_nothing_and_disturbs_nobody() {
+fn untrusted_callers_are_rejected_without_disruption() {
     let (fleet, first) = Fleet::serving();
     a_person_of_another_authority_gets_nothing(&fleet);
     a_caller_without_a_certificate_gets_nothing(&fleet);
@@ -34,9 +34,9 @@ fn whoever_is_not_of_the_fleet_gets_nothing_and_disturbs_nobody() {
 
 fn a_person_of_another_authority_gets_nothing(fleet: &Fleet) {
     for name in ["shop", "other"] {
-        let foreign =
+        let foreign_ca =
             Authority::create(name, fleet.scratch().directory(&format!("foreign-{name}")));
-        let identity = Some(foreign.person("mallory", "admin"));
+        let identity = Some(foreign_ca.person("mallory", "admin"));
         let client = Client {
             identity,
             ..fleet.client()
@@ -46,9 +46,9 @@ fn a_person_of_another_authority_gets_nothing(fleet: &Fleet) {
             &["spec", "get"],
             &["spec", "rollback", "1.1"],
         ] {
-            let refused = client.run(arguments).expect_code(3);
-            assert_eq!(refused.stdout, "", "{refused}");
-            refused.expect_complaint(&["authority"]);
+            let rejected = client.run(arguments).expect_code(3);
+            assert_eq!(rejected.stdout, "", "{rejected}");
+            rejected.expect_complaint(&["authority"]);
         }
     }
     fleet.assert_serves(1, "first");
@@ -68,7 +68,7 @@ fn a_caller_without_a_certificate_gets_nothing(fleet: &Fleet) {
         "{finished}"
     );
 
-    let plain = fleet.outside().run(|| {
+    let plaintext_response = fleet.outside().run(|| {
         use std::io::{Read as _, Write as _};
         let mut stream =
             std::net::TcpStream::connect(fleet.node(1).endpoint()).expect("an agent listens");
@@ -76,12 +76,12 @@ fn a_caller_without_a_certificate_gets_nothing(fleet: &Fleet) {
             .set_read_timeout(Some(Duration::from_secs(15)))
             .expect("a limit");
         stream.write_all(OPENING).expect("bytes are sent");
-        let mut answer = Vec::new();
-        let _ = stream.read_to_end(&mut answer);
-        answer
+        let mut response = Vec::new();
+        let _ = stream.read_to_end(&mut response);
+        response
     });
-    // At most a TLS alert (RFC 8446 section 6): never a frame of HTTP/2.
-    assert!(plain.is_empty() || plain[0] == 21, "{plain:?}");
+    // The response is at most a TLS alert (RFC 8446 section 6), never an HTTP/2 frame.
+    assert!(plaintext_response.is_empty() || plaintext_response[0] == 21, "{plaintext_response:?}");
     fleet
         .client()
         .status()
@@ -90,11 +90,11 @@ fn a_caller_without_a_certificate_gets_nothing(fleet: &Fleet) {
 
 #[test]
 #[ignore = "needs root"]
-fn an_agent_of_another_authority_is_not_let_in() {
+fn agent_of_another_root_ca_is_rejected() {
     let (mut fleet, first) = Fleet::serving();
-    let foreign = Authority::create("shop", fleet.scratch().directory("foreign"));
+    let foreign_ca = Authority::create("shop", fleet.scratch().directory("foreign"));
     fleet.kill_agent(3);
-    let identity = foreign.node("n3", fleet.node(3).address());
+    let identity = foreign_ca.node("n3", fleet.node(3).address());
     let settings = fleet.node_mut(3).settings_mut();
     settings.identity = identity;
     settings.home = settings.home.with_file_name("n3-foreign");
@@ -104,20 +104,20 @@ fn an_agent_of_another_authority_is_not_let_in() {
     let second = fleet.apply(1, &fleet.spec("second"));
     fleet.wait_applied(&[1, 2], &second);
     fleet.wait_served_by(&[1, 2], "second");
-    let text = fleet.node(3).log_tail(usize::MAX);
-    // The revisions alone are in times as well: 1.1 is in 51.146.
+    let log = fleet.node(3).log_tail(usize::MAX);
+    // Match the field name too, because a bare revision such as 1.1 also occurs in timestamps (51.146).
     for revision in [first, second] {
         let applied = format!("revision={revision}");
-        assert!(!text.contains(&applied), "{text}");
+        assert!(!log.contains(&applied), "{log}");
     }
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_certificate_of_another_node_does_not_start_an_agent() {
+fn agent_does_not_start_with_another_nodes_certificate() {
     let mut fleet = Fleet::builder().nodes(2).prepare();
-    let other = fleet.node(2).settings().identity.clone();
-    fleet.node_mut(1).settings_mut().identity = other;
+    let other_identity = fleet.node(2).settings().identity.clone();
+    fleet.node_mut(1).settings_mut().identity = other_identity;
     let node = fleet.node(1);
     let mut agent = Agent::start(node.namespace(), node.settings());
     wait_until("the agent exits", Duration::from_secs(20), || {
@@ -129,32 +129,32 @@ fn a_certificate_of_another_node_does_not_start_an_agent() {
             .and_then(|status| status.success().then_some(())),
         None
     );
-    let said = agent.log_tail(10);
+    let log = agent.log_tail(10);
     assert!(
-        said.contains("n2") && said.contains("n1"),
-        "expected both node IDs in {said}"
+        log.contains("n2") && log.contains("n1"),
+        "expected both node IDs in {log}"
     );
 }
 
-fn nonsense_from_a_node_disturbs_nobody(fleet: &Fleet, first: &str) {
-    let (speaker, target) = (fleet.node(3), fleet.node(1));
+fn nonsense_from_a_node_disturbs_nobody(fleet: &Fleet, revision: &str) {
+    let (sender, target) = (fleet.node(3), fleet.node(1));
     let processes: Vec<_> = fleet
         .numbers()
         .iter()
         .map(|number| fleet.node(*number).agent_process())
         .collect();
-    let identity = speaker.settings().identity.clone();
-    let stranger = Stranger::new(speaker, &identity);
+    let identity = sender.settings().identity.clone();
+    let raw_client = Stranger::new(sender, &identity);
 
-    stranger.send(target, &noise(20_000));
-    stranger.send(target, &[OPENING, &noise(20_000)].concat());
-    stranger.send(
+    raw_client.send(target, &noise(20_000));
+    raw_client.send(target, &[OPENING, &noise(20_000)].concat());
+    raw_client.send(
         target,
         &[OPENING, b"\xff\xff\xff\x00\x00\x00\x00\x00\x01"].concat(),
     );
-    stranger.send(target, b"");
+    raw_client.send(target, b"");
 
-    let address = format!("{}:{PORT}", speaker.address()).into_bytes();
+    let address = format!("{}:{PORT}", sender.address()).into_bytes();
     let inner = [
         &[0x0a, u8::try_from(address.len()).expect("a short address")][..],
         &address,
@@ -189,10 +189,10 @@ fn nonsense_from_a_node_disturbs_nobody(fleet: &Fleet, first: &str) {
         vec![opening.clone(), opening, vec![0x12, 0xff, 0xff, 0xff, 0x0f]],
     ];
     for messages in calls {
-        let answer = stranger.call(target, "/hafleet.v1.Peer/Gossip", messages);
+        let response = raw_client.call(target, "/hafleet.v1.Peer/Gossip", messages);
         assert!(
-            answer.is_err() || answer.as_ref().is_ok_and(Vec::is_empty),
-            "{answer:?}"
+            response.is_err() || response.as_ref().is_ok_and(Vec::is_empty),
+            "{response:?}"
         );
     }
     for path in [
@@ -201,12 +201,12 @@ fn nonsense_from_a_node_disturbs_nobody(fleet: &Fleet, first: &str) {
         "/hafleet.v1.Peer/FetchDocument",
         "/hafleet.v1.Admin/ApplySpec",
     ] {
-        let answer = stranger.call(target, path, vec![noise(200)]);
-        assert!(answer.is_err(), "{path} accepted random bytes: {answer:?}");
+        let response = raw_client.call(target, path, vec![noise(200)]);
+        assert!(response.is_err(), "{path} accepted random bytes: {response:?}");
     }
-    let answer = stranger.call(target, "/hafleet.v1.Peer/Nothing", vec![vec![]]);
+    let response = raw_client.call(target, "/hafleet.v1.Peer/Nothing", vec![vec![]]);
     assert_eq!(
-        answer.map_err(|status| status.code()),
+        response.map_err(|status| status.code()),
         Err(Code::Unimplemented)
     );
 
@@ -219,21 +219,21 @@ fn nonsense_from_a_node_disturbs_nobody(fleet: &Fleet, first: &str) {
         );
     }
     fleet.wait_formed();
-    fleet.wait_converged(first);
+    fleet.wait_converged(revision);
     fleet.apply_everywhere(2, &fleet.spec("second"));
     fleet.wait_served("second");
 }
 
 fn a_person_may_not_speak_as_a_peer(fleet: &Fleet) {
     let identity = fleet.authority().person("eve", "admin");
-    let stranger = Stranger::new(fleet.node(3), &identity);
+    let raw_client = Stranger::new(fleet.node(3), &identity);
     for path in [
         "/hafleet.v1.Peer/Gossip",
         "/hafleet.v1.Peer/Heads",
         "/hafleet.v1.Peer/StoreDocument",
     ] {
-        let answer = stranger.call(fleet.node(1), path, vec![vec![]]);
-        let code = answer.as_ref().map_err(tonic::Status::code).map(|_| ());
-        assert_eq!(code, Err(Code::PermissionDenied), "{path}: {answer:?}");
+        let response = raw_client.call(fleet.node(1), path, vec![vec![]]);
+        let code = response.as_ref().map_err(tonic::Status::code).map(|_| ());
+        assert_eq!(code, Err(Code::PermissionDenied), "{path}: {response:?}");
     }
 }

@@ -1,6 +1,6 @@
-//! The agent's unit as it is delivered, under a systemd that runs: the user, the capabilities and the sandbox that it gives
-//! the agent are enough for all that an agent does, and it ends and comes back as the unit says. And HAProxy's own unit, where
-//! systemd starts HAProxy.
+//! The packaged systemd units under a real systemd. The agent's user, capabilities and sandbox must suffice for all its
+//! work, and it must stop and restart as the unit specifies. Also covers HAProxy's own unit, for nodes where systemd
+//! starts HAProxy.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, chown};
@@ -16,26 +16,26 @@ use hafleet_tests::{Fleet, machine, wait_for, wait_until};
 const UNIT: &str = "hafleet.service";
 const LOG: &str = "/run/hafleet.log";
 const FILE: &str = "/etc/hafleet/agent.toml";
-/// A user of this machine alone.
+/// The UID of the user `hafleet`, which exists only on the test machine.
 const USER: u32 = 61_990;
 /// `CAP_NET_BIND_SERVICE` is bit 10, `CAP_NET_ADMIN` bit 12 (capabilities(7)).
 const CAPABILITIES: u64 = 1 << 10 | 1 << 12;
 /// The node whose agent systemd starts.
 const NODE: usize = 3;
 
-/// The files of the machine, as somebody would lay them out who reads the unit's head.
+/// Installs the unit, the user, the identity and the agent configuration, as the unit's header comment instructs.
 fn lay_out(fleet: &Fleet, directory: &Path) {
     let files = directory.join("files");
     let (units, etc) = (files.join("units"), files.join("etc"));
-    let extension = units.join(format!("{UNIT}.d"));
-    let own = etc.join("hafleet");
-    for directory in [&extension, &own.join("identity")] {
+    let drop_in_dir = units.join(format!("{UNIT}.d"));
+    let config_dir = etc.join("hafleet");
+    for directory in [&drop_in_dir, &config_dir.join("identity")] {
         fs::create_dir_all(directory).expect("a directory");
     }
     let unit = machine::repository().join("deploy/systemd").join(UNIT);
     fs::copy(unit, units.join(UNIT)).expect("the unit");
     let log = format!("[Service]\nStandardOutput=append:{LOG}\nStandardError=append:{LOG}\n");
-    fs::write(extension.join("log.conf"), log).expect("an addition to the unit");
+    fs::write(drop_in_dir.join("log.conf"), log).expect("an addition to the unit");
     for (file, line) in [
         (
             "passwd",
@@ -43,20 +43,20 @@ fn lay_out(fleet: &Fleet, directory: &Path) {
         ),
         ("group", format!("hafleet:x:{USER}:\n")),
     ] {
-        let before = fs::read_to_string(Path::new("/etc").join(file)).expect("users and groups");
-        fs::write(etc.join(file), before + &line).expect("users and groups");
+        let existing = fs::read_to_string(Path::new("/etc").join(file)).expect("users and groups");
+        fs::write(etc.join(file), existing + &line).expect("users and groups");
     }
     let settings = fleet.node(NODE).settings();
     for file in ["ca.pem", "cert.pem", "key.pem"] {
-        let to = own.join("identity").join(file);
-        fs::copy(settings.identity.join(file), &to).expect("a part of an identity");
-        fs::set_permissions(&to, fs::Permissions::from_mode(0o640)).expect("one's own file");
-        chown(&to, Some(0), Some(USER)).expect("root may give files away");
+        let target = config_dir.join("identity").join(file);
+        fs::copy(settings.identity.join(file), &target).expect("a part of an identity");
+        fs::set_permissions(&target, fs::Permissions::from_mode(0o640)).expect("one's own file");
+        chown(&target, Some(0), Some(USER)).expect("root may give files away");
     }
-    fs::write(own.join("agent.toml"), file(fleet, "auto")).expect("the agent's file");
+    fs::write(config_dir.join("agent.toml"), file(fleet, "auto")).expect("the agent's file");
 }
 
-/// The agent's file, with a strategy of handovers.
+/// Returns the agent configuration with the given handover strategy.
 fn file(fleet: &Fleet, handover: &str) -> String {
     let settings = fleet.node(NODE).settings();
     format!(
@@ -66,105 +66,107 @@ fn file(fleet: &Fleet, handover: &str) -> String {
     )
 }
 
-/// What becomes of the running agent.
+/// Waits until exactly one agent process runs on [`NODE`], and returns it.
 fn agent(fleet: &Fleet) -> Process {
     wait_for("systemd runs the agent", PATIENCE, || {
-        let all = fleet.node(NODE).namespace().processes();
-        let mut agents = all.iter().filter(|process| process.program == "hafleet");
+        let processes = fleet.node(NODE).namespace().processes();
+        let mut agents = processes.iter().filter(|process| process.program == "hafleet");
         match (agents.next(), agents.next()) {
-            (Some(one), None) => Ok(one.clone()),
-            _ => Err(format!("{all:?}")),
+            (Some(agent), None) => Ok(agent.clone()),
+            _ => Err(format!("{processes:?}")),
         }
     })
 }
 
-/// A line of `/proc/PID/status`.
+/// Returns a field of `/proc/PID/status`.
 fn field(process: &Process, name: &str) -> String {
     let status = fs::read_to_string(format!("/proc/{}/status", process.pid)).expect("it runs");
     let line = status.lines().find_map(|line| line.strip_prefix(name));
-    let words = line.and_then(|line| line.split_whitespace().next());
-    words.expect("a field").to_owned()
+    let value = line.and_then(|line| line.split_whitespace().next());
+    value.expect("a field").to_owned()
 }
 
 fn assert_confined(process: &Process) {
     assert_eq!(field(process, "Uid:"), USER.to_string(), "{process:?}");
     for set in ["CapEff:", "CapPrm:", "CapBnd:"] {
-        let kept = u64::from_str_radix(&field(process, set), 16).expect("a mask");
-        assert_eq!(kept & !CAPABILITIES, 0, "{set} of {process:?}");
+        let capabilities = u64::from_str_radix(&field(process, set), 16).expect("a mask");
+        assert_eq!(capabilities & !CAPABILITIES, 0, "{set} of {process:?}");
     }
     assert_eq!(field(process, "NoNewPrivs:"), "1", "{process:?}");
     assert_eq!(field(process, "Seccomp:"), "2", "{process:?}");
 }
 
-/// The unit lets the agent bound what reads specs: without a filter of system calls nothing of a viewer's is read, and without
-/// Landlock the agent's key would be, which is its own user's to read.
+/// Asserts that the unit lets the agent sandbox its spec checks. Without seccomp a viewer's spec would not be checked
+/// at all, and without Landlock a spec could read the agent's key, which the agent's user can read.
 fn assert_reads_specs_without_rights(fleet: &Fleet) {
     let spec = fleet.spec("first");
     let file = fleet.scratch().file("spec.yaml", &spec);
     let check = ["spec", "check", file.to_str().expect("plain characters")];
     fleet.authority().person("vic", "viewer");
     fleet.client_as("vic", &[NODE]).run(&check).expect_code(0);
-    let key = "    raw:\n      - acl own src -f /etc/hafleet/identity/key.pem\n";
-    fs::write(&file, spec.replace("    raw:\n", key)).expect("a file");
-    let refused = fleet.client_of(NODE).run(&check).expect_code(2);
-    refused.expect_complaint(&["failed to open pattern file"]);
+    let acl_reading_key = "    raw:\n      - acl own src -f /etc/hafleet/identity/key.pem\n";
+    fs::write(&file, spec.replace("    raw:\n", acl_reading_key)).expect("a file");
+    let rejected = fleet.client_of(NODE).run(&check).expect_code(2);
+    rejected.expect_complaint(&["failed to open pattern file"]);
 }
 
-/// Applies one spec more, also on a port below 1024, and returns how node [`NODE`] handed over.
+/// Applies a new spec that also binds a privileged port, and returns the handover that [`NODE`] used.
 fn reload(fleet: &Fleet, marker: &str) -> String {
     let spec = fleet.spec_on(marker, &[hafleet_tests::spec::TRAFFIC_PORT, 80]);
     let revision = fleet.apply(1, &spec);
     fleet.wait_converged(&revision);
     fleet.wait_served(marker);
-    let words = ["node", "show", fleet.node(NODE).id(), "--output", "json"];
-    let detail: v1::NodeDetail = fleet.client().run(&words).expect_code(0).json();
-    // The newest comes first.
+    let args = ["node", "show", fleet.node(NODE).id(), "--output", "json"];
+    let detail: v1::NodeDetail = fleet.client().run(&args).expect_code(0).json();
+    // Reloads are listed newest first.
     let last = detail.reloads.first();
     let last = last.expect("a reload is remembered");
     assert_eq!(last.error, "", "{last:?}");
     last.handover.clone()
 }
 
-/// As the others see the node.
+/// Returns the liveness of [`NODE`] as node 1 sees it.
 fn liveness(fleet: &Fleet) -> Result<Liveness, String> {
     let status = fleet.status_of(1)?;
-    let own = status
+    let node_status = status
         .nodes
         .iter()
         .find(|node| node.id == fleet.node(NODE).id());
-    own.map(v1::NodeStatus::liveness)
+    node_status.map(v1::NodeStatus::liveness)
         .ok_or_else(|| format!("{status:#?}"))
 }
 
-fn wait_liveness(fleet: &Fleet, wanted: Liveness, within: Duration) {
-    wait_for("the node has the expected liveness", within, || {
+fn wait_liveness(fleet: &Fleet, expected: Liveness, timeout: Duration) {
+    wait_for("the node has the expected liveness", timeout, || {
         match liveness(fleet)? {
-            found if found == wanted => Ok(()),
+            actual if actual == expected => Ok(()),
             other => Err(format!("{other:?}")),
         }
     });
 }
 
-/// `--check` says whether the agent's own user could start it, also while it runs and has its port.
+/// Asserts that `hafleet agent --check` tests file access as the agent's user, even while the agent runs and holds its
+/// port.
 fn assert_checks_as_its_user(systemd: &Systemd) {
     let check = || systemd.run("/usr/local/bin/hafleet", &["agent", "--check"]);
-    let checked = check();
-    assert!(checked.status.success(), "{checked:?}");
+    let output = check();
+    assert!(output.status.success(), "{output:?}");
     let key = systemd.file("/etc/hafleet/identity/key.pem");
     chown(&key, Some(0), Some(0)).expect("root may give files away");
-    let checked = check();
+    let output = check();
     chown(&key, Some(0), Some(USER)).expect("root may give files away");
-    let said = String::from_utf8_lossy(&checked.stderr);
-    assert_eq!(checked.status.code(), Some(2), "{said}");
-    assert!(said.contains("key.pem"), "{said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(2), "{stderr}");
+    assert!(stderr.contains("key.pem"), "{stderr}");
 }
 
-/// By the fleet's issuer, though it may not write to where its certificate is.
+/// Asserts that the agent renews its certificate with the intermediate CA, although its configured identity directory
+/// is read-only.
 fn assert_renews_itself(fleet: &Fleet, systemd: &Systemd) {
-    let authority = fleet.authority().directory();
-    let authority = authority.to_str().expect("plain characters");
-    let issuer = ["pki", "issuer", "--authority", authority];
-    fleet.client().run(&issuer).expect_code(0);
+    let ca_directory = fleet.authority().directory();
+    let ca_directory = ca_directory.to_str().expect("plain characters");
+    let create_intermediate = ["pki", "issuer", "--authority", ca_directory];
+    fleet.client().run(&create_intermediate).expect_code(0);
     let renewed = systemd.file("/var/lib/hafleet/identity/cert.pem");
     wait_until("the agent renews its certificate", PATIENCE, || {
         renewed.exists()
@@ -180,7 +182,7 @@ fn boot(fleet: &Fleet) -> Option<Systemd> {
 
 #[test]
 #[ignore = "needs root"]
-fn the_agents_unit_runs_confines_and_restarts_the_agent() {
+fn unit_runs_confines_and_restarts_the_agent() {
     let fleet = Fleet::builder().prepare();
     let Some(systemd) = boot(&fleet) else {
         return;
@@ -213,7 +215,7 @@ fn the_agents_unit_runs_confines_and_restarts_the_agent() {
 
     assert_renews_itself(&fleet, &systemd);
 
-    // An agent that falls is started again.
+    // systemd restarts a crashed agent.
     let before = agent(&fleet);
     before.kill();
     wait_until("systemd restarts the agent", PATIENCE, || {
@@ -223,19 +225,19 @@ fn the_agents_unit_runs_confines_and_restarts_the_agent() {
     fleet.wait_formed();
     reload(&fleet, "restarted");
 
-    // `systemctl reload` has HAProxy read its files again.
+    // `systemctl reload` reloads HAProxy.
     let before = fleet.node(NODE).haproxy();
     systemd.order(&["reload", UNIT]);
     wait_until("a new HAProxy process serves", PATIENCE, || {
         fleet.node(NODE).haproxy() != before
     });
 
-    // Stopped, it says goodbye, and its HAProxy serves on.
+    // A stopped agent notifies its peers, and its HAProxy keeps serving.
     let haproxy = fleet.node(NODE).haproxy();
     systemd.order(&["stop", UNIT]);
     assert_eq!(systemd.property(UNIT, "ActiveState"), "inactive");
     assert_eq!(systemd.property(UNIT, "Result"), "success");
-    // At once: not when it was silent for long.
+    // Peers learn of the stop immediately, without waiting for the failure detector.
     wait_liveness(&fleet, Liveness::Dead, Duration::from_secs(2));
     fleet.assert_serves(NODE, "restarted");
     assert_eq!(fleet.node(NODE).haproxy(), haproxy);
@@ -246,7 +248,7 @@ fn the_agents_unit_runs_confines_and_restarts_the_agent() {
 
 #[test]
 #[ignore = "needs root"]
-fn an_agent_one_of_whose_tasks_falls_is_started_again_until_it_stays() {
+fn panicking_agent_is_restarted_until_it_recovers() {
     let fleet = Fleet::builder().prepare();
     let Some(systemd) = boot(&fleet) else {
         return;
@@ -271,7 +273,7 @@ fn an_agent_one_of_whose_tasks_falls_is_started_again_until_it_stays() {
     systemd.order(&["daemon-reload"]);
     wait_for("the agent recovers", PATIENCE, || fleet.status_of(NODE));
 
-    // One that cannot do anything says why, to whoever looks at the unit.
+    // An agent that cannot start writes the reason to the unit's log.
     systemd.write(FILE, "node_id = 7\n");
     let _ = systemd.systemctl(&["restart", UNIT]);
     wait_for("the agent rejects its configuration", PATIENCE, || {
@@ -283,42 +285,42 @@ fn an_agent_one_of_whose_tasks_falls_is_started_again_until_it_stays() {
     });
 }
 
-/// The unit that the book prints, as whoever types it in has it.
+/// Returns the unit that the manual shows.
 fn printed_unit() -> String {
-    let book = machine::repository().join("docs/src/getting-started.md");
-    let book = fs::read_to_string(book).expect("the book");
-    let lines = book.lines();
+    let page = machine::repository().join("docs/src/getting-started.md");
+    let page = fs::read_to_string(page).expect("the book");
+    let lines = page.lines();
     let unit = lines.skip_while(|line| !line.starts_with("# /etc/systemd/system/hafleet.service"));
     let unit: Vec<_> = unit.take_while(|line| *line != "```").collect();
     unit.join("\n") + "\n"
 }
 
 #[test]
-fn the_unit_that_the_book_prints_is_a_part_of_the_delivered_one() {
-    let delivered = machine::repository().join("deploy/systemd").join(UNIT);
-    let delivered = fs::read_to_string(delivered).expect("the unit");
+fn documented_unit_is_a_subset_of_the_packaged_unit() {
+    let packaged = machine::repository().join("deploy/systemd").join(UNIT);
+    let packaged = fs::read_to_string(packaged).expect("the unit");
     let settings = |text: &str| {
         let mut section = String::new();
-        let mut all = Vec::new();
+        let mut entries = Vec::new();
         for line in text
             .lines()
             .filter(|line| !line.starts_with('#') && !line.is_empty())
         {
             match line.starts_with('[') {
                 true => line.clone_into(&mut section),
-                false => all.push(format!("{section} {line}")),
+                false => entries.push(format!("{section} {line}")),
             }
         }
-        all
+        entries
     };
-    let (printed, delivered) = (settings(&printed_unit()), settings(&delivered));
+    let (documented, packaged) = (settings(&printed_unit()), settings(&packaged));
     assert!(
-        printed.contains(&"[Unit] StartLimitIntervalSec=0".to_owned()),
-        "{printed:?}"
+        documented.contains(&"[Unit] StartLimitIntervalSec=0".to_owned()),
+        "{documented:?}"
     );
-    for line in printed {
+    for line in documented {
         assert!(
-            delivered.contains(&line),
+            packaged.contains(&line),
             "{line:?} is not in the packaged unit"
         );
     }
@@ -326,35 +328,35 @@ fn the_unit_that_the_book_prints_is_a_part_of_the_delivered_one() {
 
 #[test]
 #[ignore = "needs root"]
-fn haproxy_starts_after_a_boot_where_systemd_starts_it() {
-    let distributions = Path::new("/lib/systemd/system/haproxy.service");
-    if !distributions.exists() {
+fn systemd_managed_haproxy_starts_after_a_reboot() {
+    let distribution_unit = Path::new("/lib/systemd/system/haproxy.service");
+    if !distribution_unit.exists() {
         return;
     }
     let fleet = Fleet::builder().prepare();
     let directory = fleet.scratch().directory("machine");
     lay_out(&fleet, &directory);
-    let person = directory.join("files/etc/hafleet/ada");
-    fs::create_dir_all(&person).expect("a directory");
+    let user_identity = directory.join("files/etc/hafleet/ada");
+    fs::create_dir_all(&user_identity).expect("a directory");
     for file in ["ca.pem", "cert.pem", "key.pem"] {
         let from = fleet.scratch().path().join("pki/ada").join(file);
-        fs::copy(from, person.join(file)).expect("a part of an identity");
+        fs::copy(from, user_identity.join(file)).expect("a part of an identity");
     }
     let units = directory.join("files/units");
     fs::write(units.join(UNIT), printed_unit()).expect("the unit");
-    fs::copy(distributions, units.join("haproxy.service")).expect("HAProxy's unit");
-    let extension = "haproxy.service.d/hafleet.conf";
+    fs::copy(distribution_unit, units.join("haproxy.service")).expect("HAProxy's unit");
+    let drop_in = "haproxy.service.d/hafleet.conf";
     fs::create_dir_all(units.join("haproxy.service.d")).expect("a directory");
-    let delivered = machine::repository().join("deploy/systemd").join(extension);
-    fs::copy(delivered, units.join(extension)).expect("its extension");
-    // Nobody takes logs on this machine.
+    let packaged = machine::repository().join("deploy/systemd").join(drop_in);
+    fs::copy(packaged, units.join(drop_in)).expect("its extension");
+    // The test machine has no log socket.
     let without_log = "[Service]\nBindReadOnlyPaths=\n";
     fs::write(units.join("haproxy.service.d/log.conf"), without_log).expect("another extension");
-    let own = "process = \"systemd\"\nconfig_file = \"/etc/haproxy/haproxy.cfg\"\n\
+    let systemd_settings = "process = \"systemd\"\nconfig_file = \"/etc/haproxy/haproxy.cfg\"\n\
                master_socket = \"/run/haproxy-master.sock\"\nruntime_dir = \"/run/hafleet\"\n\
                secrets_dir = \"/run/hafleet\"\n";
-    let text = file(&fleet, "auto").replace("[haproxy]\n", &format!("[haproxy]\n{own}"));
-    fs::write(directory.join("files/etc/hafleet/agent.toml"), text).expect("the agent's file");
+    let config = file(&fleet, "auto").replace("[haproxy]\n", &format!("[haproxy]\n{systemd_settings}"));
+    fs::write(directory.join("files/etc/hafleet/agent.toml"), config).expect("the agent's file");
     let Some(systemd) = Systemd::boot(fleet.node(NODE).namespace(), &directory) else {
         return;
     };
@@ -367,15 +369,15 @@ fn haproxy_starts_after_a_boot_where_systemd_starts_it() {
     fleet.wait_converged(&revision);
     fleet.wait_served("first");
 
-    // A boot: nothing is below /run, and both units start at once.
-    let both = [UNIT, "haproxy.service"];
-    // The agent first: while it runs, it has HAProxy started again.
-    both.iter().for_each(|unit| systemd.order(&["stop", unit]));
+    // Simulate a reboot: /run is empty, and both units start concurrently.
+    let both_units = [UNIT, "haproxy.service"];
+    // Stop the agent first, because it would restart HAProxy.
+    both_units.iter().for_each(|unit| systemd.order(&["stop", unit]));
     fs::remove_dir_all(systemd.file("/run/hafleet")).expect("a directory in memory");
-    let begun = std::time::Instant::now();
-    systemd.order(&[&["start"], &both[..]].concat());
+    let started = std::time::Instant::now();
+    systemd.order(&[&["start"], &both_units[..]].concat());
     fleet.wait_served_by(&[NODE], "first");
-    eprintln!("served after {:?}", begun.elapsed());
+    eprintln!("served after {:?}", started.elapsed());
     assert_eq!(
         systemd.property("haproxy.service", "NRestarts"),
         "0",
@@ -383,13 +385,13 @@ fn haproxy_starts_after_a_boot_where_systemd_starts_it() {
     );
     fleet.wait_formed();
 
-    // Also where the agent cannot take part, which its unit's status says.
-    // The agent first: while it runs, it has HAProxy started again.
-    both.iter().for_each(|unit| systemd.order(&["stop", unit]));
+    // HAProxy also starts if the agent cannot join the fleet, and the unit's status gives the reason. Again, the agent
+    // is stopped first.
+    both_units.iter().for_each(|unit| systemd.order(&["stop", unit]));
     fs::remove_dir_all(systemd.file("/run/hafleet")).expect("a directory in memory");
     let certificate = systemd.file("/etc/hafleet/identity/cert.pem");
     fs::rename(&certificate, certificate.with_extension("aside")).expect("a certificate");
-    systemd.order(&[&["start"], &both[..]].concat());
+    systemd.order(&[&["start"], &both_units[..]].concat());
     fleet.wait_served_by(&[NODE], "first");
     wait_for("the unit's status gives the reason", PATIENCE, || {
         let status = systemd.property(UNIT, "StatusText");
@@ -398,15 +400,15 @@ fn haproxy_starts_after_a_boot_where_systemd_starts_it() {
             false => Err(status),
         }
     });
-    // So does `hafleet status` there, to whom nobody else answers.
+    // So does a local `hafleet status`, which reaches no other agent.
     let identity = "/etc/hafleet/ada";
-    let words = ["status", "--endpoint", "127.0.0.1", "--identity", identity];
-    let status = systemd.run("/usr/local/bin/hafleet", &words);
-    let said = String::from_utf8_lossy(&status.stderr);
-    assert_eq!(status.status.code(), Some(4), "{said}");
+    let args = ["status", "--endpoint", "127.0.0.1", "--identity", identity];
+    let status = systemd.run("/usr/local/bin/hafleet", &args);
+    let stderr = String::from_utf8_lossy(&status.stderr);
+    assert_eq!(status.status.code(), Some(4), "{stderr}");
     assert!(
-        said.contains("looks after HAProxy alone") && said.contains("cert.pem"),
-        "{said}"
+        stderr.contains("looks after HAProxy alone") && stderr.contains("cert.pem"),
+        "{stderr}"
     );
     fs::rename(certificate.with_extension("aside"), &certificate).expect("a certificate");
     fleet.wait_formed();

@@ -1,4 +1,4 @@
-//! Who sits at a terminal: what others wrote does nothing there, and what harms is asked first.
+//! Terminal safety: untrusted text is escaped, and destructive commands ask for confirmation.
 
 use std::time::Duration;
 
@@ -9,50 +9,50 @@ use hafleet_tests::fleet::PATIENCE;
 use hafleet_tests::terminal::{END, Terminal};
 use hafleet_tests::{Fleet, wait_for, wait_until};
 
-/// What would call the terminal's window otherwise, empty its screen, and turn the direction of writing.
+/// Control sequences that would set the window title, clear the screen and reverse the text direction.
 const SENT: &str = "\u{1b}]0;owned\u{7}\u{9b}2J\u{202e}";
-/// How it is shown.
+/// [`CONTROL_SEQUENCES`] as the CLI prints them.
 const SHOWN: &str = "\\u001b]0;owned\\u0007\\u009b2J\\u202e";
 
-/// An empty spec serves nobody.
+/// A spec that serves no clients.
 const EMPTY: &str = "version: 1\n";
 
 #[track_caller]
 fn assert_harmless(finished: &Finished) {
     let text = format!("{}{}", finished.stdout, finished.stderr);
-    let is_obeyed = |character: char| {
-        let is_kept = ['\n', '\t'].contains(&character);
-        (character.is_control() && !is_kept) || character == '\u{202e}'
+    let is_interpreted = |character: char| {
+        let is_whitespace = ['\n', '\t'].contains(&character);
+        (character.is_control() && !is_whitespace) || character == '\u{202e}'
     };
-    assert!(!text.contains(is_obeyed), "{text:?}");
+    assert!(!text.contains(is_interpreted), "{text:?}");
 }
 
-/// A fleet of one whose server `s2` says [`SENT`] to health checks.
+/// Starts a single-node fleet whose server `s2` responds to health checks with [`CONTROL_SEQUENCES`].
 fn with_a_rude_server() -> (Fleet, Backend) {
     let fleet = Fleet::builder().nodes(1).start();
-    let answer = format!("HTTP/1.1 500 {SENT}\r\nContent-Length: 0\r\n\r\n");
+    let response = format!("HTTP/1.1 500 {SENT}\r\nContent-Length: 0\r\n\r\n");
     let address = ([10, 77, 0, 1], 8103).into();
-    let rude = Backend::answering(fleet.outside(), address, answer, Duration::ZERO);
+    let server = Backend::answering(fleet.outside(), address, response, Duration::ZERO);
     let spec = format!(
         "{}      - {{ name: s2, address: 10.77.0.1, port: 8103 }}\n    \
          health_check: {{ type: http, path: /, interval: 200ms, fall: 1 }}\n",
         fleet.spec("first")
     );
     let file = fleet.scratch().file("spec.yaml", &spec);
-    let words = ["apply", &file.display().to_string(), "-m", SENT];
-    fleet.client().run(&words).expect_code(0);
+    let args = ["apply", &file.display().to_string(), "-m", SENT];
+    fleet.client().run(&args).expect_code(0);
     wait_for("the health check fails", PATIENCE, || {
         let servers = fleet.client().run(&["servers"]).expect_code(0);
         let is_down = servers.stdout.contains("DOWN");
         is_down.then_some(()).ok_or(servers)
     });
-    (fleet, rude)
+    (fleet, server)
 }
 
 #[test]
 #[ignore = "needs root"]
-fn what_others_wrote_does_nothing_to_a_terminal() {
-    let (fleet, _rude) = with_a_rude_server();
+fn untrusted_text_is_escaped() {
+    let (fleet, _server) = with_a_rude_server();
     let client = fleet.client();
     client
         .run(&["server", "maint", "app/s0", "-m", SENT])
@@ -60,17 +60,17 @@ fn what_others_wrote_does_nothing_to_a_terminal() {
     client
         .run(&["node", "drain", "n1", "-m", SENT])
         .expect_code(0);
-    for words in [
+    for args in [
         &["dns", "release", SENT][..],
         &["node", "drain", SENT],
-        // Refused before anybody is asked.
+        // The CLI rejects this one before it contacts an agent.
         &["server", "drain", SENT],
     ] {
-        let refused = client.run(words);
-        assert_ne!(refused.code, Some(0), "{refused}");
-        assert_harmless(&refused);
+        let rejected = client.run(args);
+        assert_ne!(rejected.code, Some(0), "{rejected}");
+        assert_harmless(&rejected);
     }
-    for (words, is_shown) in [
+    for (args, is_shown) in [
         (&["status"][..], true),
         (&["nodes"], true),
         (&["node", "show"], true),
@@ -87,10 +87,10 @@ fn what_others_wrote_does_nothing_to_a_terminal() {
             true,
         ),
     ] {
-        let told = client.run(words);
-        assert_harmless(&told);
-        assert!(!is_shown || told.stdout.contains(SHOWN), "{told}");
-        assert_harmless(&client.run(&[words, &["--output", "json"]].concat()));
+        let output = client.run(args);
+        assert_harmless(&output);
+        assert!(!is_shown || output.stdout.contains(SHOWN), "{output}");
+        assert_harmless(&client.run(&[args, &["--output", "json"]].concat()));
     }
     let list = client.run(&["overrides", "--output", "json"]);
     let list: v1::ListOverridesResponse = list.expect_code(0).json();
@@ -99,65 +99,65 @@ fn what_others_wrote_does_nothing_to_a_terminal() {
 
     let mut screen = Terminal::start(&client, 160, &["top", "--interval", "200ms"]);
     screen.wait_shown("app/s2");
-    // The server alone, and what its last check said.
+    // Filter for the server, and open its last check result.
     screen.press("/s2\r");
-    // HAProxy forgets it when the next check begins.
+    // HAProxy clears the result when the next check starts, so this needs retries.
     wait_until("the last check result is shown", PATIENCE, || {
         screen.press("\r");
         screen.shown().contains("owned\\u0007")
     });
     screen.press("q");
     assert!(screen.wait_ended().success());
-    let sent = String::from_utf8_lossy(&screen.sent()).into_owned();
-    let commands = ["\u{1b}]0;", "\u{9b}", "\u{202e}"];
+    let raw_output = String::from_utf8_lossy(&screen.sent()).into_owned();
+    let sequences = ["\u{1b}]0;", "\u{9b}", "\u{202e}"];
     assert!(
-        !commands.iter().any(|command| sent.contains(command)),
-        "{sent:?}"
+        !sequences.iter().any(|command| raw_output.contains(command)),
+        "{raw_output:?}"
     );
 }
 
 #[test]
 #[ignore = "needs root"]
-fn what_harms_is_asked_first_at_a_terminal_alone() {
+fn destructive_commands_prompt_only_on_a_terminal() {
     let (fleet, first) = Fleet::serving();
     let client = fleet.client_of(1);
     let empty = fleet.scratch().file("empty.yaml", EMPTY);
     let empty = empty.display().to_string();
     let apply = ["apply", empty.as_str()];
-    let lost = "clients lose port 8080, the servers of app";
-    let answered =
-        |words: &[&str], harm: &str, keys: &str| Terminal::answered(&client, words, harm, keys);
-    for no in ["n\n", "\n", END] {
-        assert_eq!(answered(&apply, lost, no), Some(3), "{no:?}");
+    let port_warning = "clients lose port 8080, the servers of app";
+    let answer_prompt =
+        |args: &[&str], warning: &str, keys: &str| Terminal::answered(&client, args, warning, keys);
+    for refusal in ["n\n", "\n", END] {
+        assert_eq!(answer_prompt(&apply, port_warning, refusal), Some(3), "{refusal:?}");
     }
-    // Whichever node answers would leave.
+    // Without an argument, the node that receives the request would leave.
     let leave = ["node", "leave"];
-    assert_eq!(answered(&leave, "n1 leaves the fleet", "n\n"), Some(3));
+    assert_eq!(answer_prompt(&leave, "n1 leaves the fleet", "n\n"), Some(3));
 
-    // One server of two is no loss, and the other is.
-    let goes_on = |words: &[&str]| Terminal::start(&client, 200, words).wait_ended().success();
-    assert!(goes_on(&["server", "maint", "app/s0", "--wait"]));
-    let last = "clients lose the last server of app that serves";
-    for words in [
+    // Taking out one of two servers needs no confirmation, but taking out the last one does.
+    let runs_without_prompt = |args: &[&str]| Terminal::start(&client, 200, args).wait_ended().success();
+    assert!(runs_without_prompt(&["server", "maint", "app/s0", "--wait"]));
+    let last_server_warning = "clients lose the last server of app that serves";
+    for args in [
         &["server", "drain", "app/s1"][..],
         &["server", "weight", "app/s1", "0"],
         &["server", "set", "app/s1", "weight=0"],
         &["server", "remove", "app/s1"],
     ] {
-        assert_eq!(answered(words, last, "n\n"), Some(3), "{words:?}");
+        assert_eq!(answer_prompt(args, last_server_warning, "n\n"), Some(3), "{args:?}");
     }
-    assert!(goes_on(&["server", "ready", "app/s0", "--wait"]));
+    assert!(runs_without_prompt(&["server", "ready", "app/s0", "--wait"]));
     assert_eq!(fleet.current(1), first);
-    assert!(goes_on(&["server", "remove", "app/s0"]));
+    assert!(runs_without_prompt(&["server", "remove", "app/s0"]));
 
-    // A yes, said before or then; and programs, which nobody answers.
-    assert_eq!(answered(&apply, lost, "y\n"), Some(0));
-    let back = ["rollback", first.as_str()];
-    client.run(&back).expect_code(0);
-    assert!(goes_on(&[&apply[..], &["--yes"]].concat()));
-    client.run(&back).expect_code(0);
-    assert!(goes_on(&[&apply[..], &["--output", "json"]].concat()));
-    client.run(&back).expect_code(0);
+    // The command proceeds after a `y` or with `--yes`. JSON output and scripts never prompt.
+    assert_eq!(answer_prompt(&apply, port_warning, "y\n"), Some(0));
+    let rollback = ["rollback", first.as_str()];
+    client.run(&rollback).expect_code(0);
+    assert!(runs_without_prompt(&[&apply[..], &["--yes"]].concat()));
+    client.run(&rollback).expect_code(0);
+    assert!(runs_without_prompt(&[&apply[..], &["--output", "json"]].concat()));
+    client.run(&rollback).expect_code(0);
     let script = client.run(&apply).expect_code(0);
     script.expect_complaint(&["warning: clients lose port 8080", "--yes"]);
     let left = client.run(&leave).expect_code(0);

@@ -1,5 +1,5 @@
-//! Clients are served before anything else: a node that boots has its HAProxy serve what it served last, whatever keeps its
-//! agent from the fleet, and the agent goes there by itself when that is mended.
+//! Serving traffic comes first. A booting node starts HAProxy with its last configuration even if the agent cannot join
+//! the fleet, and the agent joins automatically once the cause is fixed.
 
 use std::fs::{self, File};
 use std::io::Read as _;
@@ -15,42 +15,43 @@ use hafleet_tests::process::Process;
 use hafleet_tests::spec::MARKER;
 use hafleet_tests::{Fleet, clock, wait_for, wait_until};
 
-/// How soon clients are to be served after the agent's start.
+/// The longest time from the agent's start until clients are served.
 const SOON: Duration = Duration::from_secs(2);
 /// The node that boots.
 const NODE: usize = 2;
 
-/// The machine of [`NODE`] goes down, with all that it had in memory.
+/// Simulates a power loss on [`NODE`]: kills its processes and deletes its in-memory directories.
 fn go_down(fleet: &Fleet) {
     let node = fleet.node(NODE);
     fleet.kill_agent(NODE);
     node.haproxies().iter().for_each(Process::kill);
-    for memory in ["run", "memory"] {
-        let _ = fs::remove_dir_all(node.settings().home.join(memory));
+    for directory in ["run", "memory"] {
+        let _ = fs::remove_dir_all(node.settings().home.join(directory));
     }
 }
 
-/// It boots, and serves the spec with `marker` soon.
+/// Starts the agent of [`NODE`], and asserts that the spec with `marker` is served within [`MAX_TIME_TO_SERVE`].
 fn boot(fleet: &Fleet, marker: &str) {
-    let begun = Instant::now();
+    let started = Instant::now();
     fleet.node(NODE).start_agent();
-    let served = wait_for("clients are served", PATIENCE, || match fleet.ask(NODE) {
-        Ok(answer) if answer.header(MARKER) == Some(marker) => Ok(begun.elapsed()),
+    let time_to_serve = wait_for("clients are served", PATIENCE, || match fleet.ask(NODE) {
+        Ok(response) if response.header(MARKER) == Some(marker) => Ok(started.elapsed()),
         other => Err(format!("{other:?}: {}", fleet.node(NODE).log_tail(20))),
     });
-    assert!(served < SOON, "{served:?}");
+    assert!(time_to_serve < SOON, "{time_to_serve:?}");
 }
 
-/// The agent of [`NODE`] says what keeps it from the fleet, in its log and in its note for others on the machine.
-fn wait_apart(fleet: &Fleet, words: &str) {
+/// Waits until the agent of [`NODE`] logs that it cannot join the fleet, and writes `reason` to `apart.json` for local
+/// commands.
+fn wait_apart(fleet: &Fleet, reason: &str) {
     let node = fleet.node(NODE);
-    let noted = node.settings().data().join("apart.json");
+    let path = node.settings().data().join("apart.json");
     wait_for("the agent reports that it cannot join", PATIENCE, || {
         let log = node.log_tail(usize::MAX);
-        let noted = fs::read_to_string(&noted).unwrap_or_default();
-        match log.contains("cannot take part in its fleet") && noted.contains(words) {
+        let recorded = fs::read_to_string(&path).unwrap_or_default();
+        match log.contains("cannot take part in its fleet") && recorded.contains(reason) {
             true => Ok(()),
-            false => Err(format!("{noted}: {log}")),
+            false => Err(format!("{recorded}: {log}")),
         }
     });
     assert!(node.has_agent(), "{}", node.log_tail(5));
@@ -58,7 +59,7 @@ fn wait_apart(fleet: &Fleet, words: &str) {
 
 #[test]
 #[ignore = "needs root"]
-fn a_node_that_boots_serves_soon_and_joins_when_what_it_lacks_is_there() {
+fn node_boots_degraded_and_joins_once_the_fault_is_fixed() {
     let fleet = Fleet::builder().breakable_machines().start();
     fleet.apply_everywhere(1, &fleet.spec("first"));
     fleet.wait_served("first");
@@ -69,23 +70,23 @@ fn a_node_that_boots_serves_soon_and_joins_when_what_it_lacks_is_there() {
     );
 
     go_down(&fleet);
-    let kept = fs::read(&store).expect("a store");
-    fs::write(&store, vec![b'?'; kept.len()]).expect("a store");
+    let contents = fs::read(&store).expect("a store");
+    fs::write(&store, vec![b'?'; contents.len()]).expect("a store");
     boot(&fleet, "first");
     wait_apart(&fleet, "damaged or not hafleet's");
-    // It looks after HAProxy meanwhile.
+    // The degraded agent still supervises HAProxy.
     fleet.node(NODE).haproxy().kill();
     fleet.wait_served_by(&[NODE], "first");
-    // As the message says.
+    // Apply the remedy that the message suggests.
     fs::rename(&store, store.with_extension("redb.damaged")).expect("a damaged store");
     fleet.wait_formed();
 
     go_down(&fleet);
-    let aside = certificate.with_extension("aside");
-    fs::rename(&certificate, &aside).expect("a certificate");
+    let moved = certificate.with_extension("aside");
+    fs::rename(&certificate, &moved).expect("a certificate");
     boot(&fleet, "first");
     wait_apart(&fleet, "cert.pem");
-    fs::rename(&aside, &certificate).expect("a certificate");
+    fs::rename(&moved, &certificate).expect("a certificate");
     fleet.wait_formed();
 
     go_down(&fleet);
@@ -96,38 +97,38 @@ fn a_node_that_boots_serves_soon_and_joins_when_what_it_lacks_is_there() {
     fleet.wait_formed();
 
     go_down(&fleet);
-    let taken = (fleet.node(NODE).address(), hafleet_tests::agent::PORT);
-    let other = fleet
+    let agent_address = (fleet.node(NODE).address(), hafleet_tests::agent::PORT);
+    let port_holder = fleet
         .node(NODE)
         .namespace()
-        .run(|| TcpListener::bind(taken));
-    let other = other.expect("the agent's port is free");
+        .run(|| TcpListener::bind(agent_address));
+    let port_holder = port_holder.expect("the agent's port is free");
     boot(&fleet, "first");
     wait_apart(&fleet, "cannot listen on");
-    drop(other);
+    drop(port_holder);
     fleet.wait_formed();
     assert!(!settings.data().join("apart.json").exists());
     fleet.apply_everywhere(1, &fleet.spec("second"));
     fleet.wait_served("second");
 }
 
-/// Waits until the status has the problem `port-taken` about `words`, or no such problem.
-fn wait_ports(fleet: &Fleet, words: Option<&str>) {
+/// Waits until the problem `port-taken` has `cause` in its cause, or, for `None`, until that problem clears.
+fn wait_ports(fleet: &Fleet, cause: Option<&str>) {
     wait_for("the port problem is in the expected state", PATIENCE, || {
         let status = fleet.status_of(1)?;
         let mut problems = status.problems.iter();
-        let told = problems.find(|problem| problem.id == "port-taken");
-        match (told, words) {
+        let reported = problems.find(|problem| problem.id == "port-taken");
+        match (reported, cause) {
             (None, None) => Ok(()),
-            (Some(told), Some(words)) if told.cause.contains(words) => Ok(()),
-            _ => Err(format!("{told:?}: {}", fleet.node(1).log_tail(10))),
+            (Some(reported), Some(cause)) if reported.cause.contains(cause) => Ok(()),
+            _ => Err(format!("{reported:?}: {}", fleet.node(1).log_tail(10))),
         }
     });
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_port_beside_its_own_costs_an_agent_nothing_else() {
+fn occupied_optional_ports_do_not_stop_the_agent() {
     let fleet = Fleet::builder().nodes(1).settings(|settings| {
         let address = settings.address;
         settings.parts.push(format!(
@@ -136,31 +137,31 @@ fn a_port_beside_its_own_costs_an_agent_nothing_else() {
     });
     let fleet = fleet.prepare();
     let node = fleet.node(1);
-    let take = |port: u16| {
+    let occupy = |port: u16| {
         let address = SocketAddr::from((node.address(), port));
-        let taken = node.namespace().run(|| TcpListener::bind(address));
-        taken.expect("a free port")
+        let listener = node.namespace().run(|| TcpListener::bind(address));
+        listener.expect("a free port")
     };
     let loopback = node.namespace().run(|| TcpListener::bind("127.0.0.1:6666"));
-    let others = [take(7442), take(7443), loopback.expect("a free port")];
+    let port_holders = [occupy(7442), occupy(7443), loopback.expect("a free port")];
     node.start_agent();
     fleet.wait_formed();
-    for words in [
+    for setting in [
         "http.listen",
         "elb.listen",
         "lb_agent.listen 127.0.0.1:6666",
     ] {
-        wait_ports(&fleet, Some(words));
+        wait_ports(&fleet, Some(setting));
     }
     fleet.apply_everywhere(1, &fleet.spec("first"));
-    // A link would be the other program's.
-    let refused = fleet.client().run(&["dashboard", "login"]);
+    // A login link would lead to the other process.
+    let rejected = fleet.client().run(&["dashboard", "login"]);
     assert!(
-        refused.code == Some(1) && refused.stderr.contains("http.listen"),
-        "{refused}"
+        rejected.code == Some(1) && rejected.stderr.contains("http.listen"),
+        "{rejected}"
     );
 
-    drop(others);
+    drop(port_holders);
     wait_ports(&fleet, None);
     let url = format!("https://{}:7443/live", node.address());
     let mut curl = Command::new("curl");
@@ -170,25 +171,25 @@ fn a_port_beside_its_own_costs_an_agent_nothing_else() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_refused_spec_or_a_taken_port_keeps_nobody_from_the_rest() {
+fn boot_serves_despite_a_rejected_spec_and_an_occupied_port() {
     let fleet = Fleet::builder().start();
     let first = fleet.apply_everywhere(1, &fleet.spec_on("first", &[8080, 9090]));
-    // All nodes but one have the file that this names.
+    // All nodes but one have the certificate that the next spec references.
     for number in fleet.but(&[NODE]) {
-        let made = Certificate::make(fleet.scratch().directory("site"), "site", "ec:prime256v1");
+        let generated = Certificate::make(fleet.scratch().directory("site"), "site", "ec:prime256v1");
         let directory = fleet.node(number).settings().home.join("certificates");
-        fs::write(directory.join("site.pem"), made.pem()).expect("a certificate");
+        fs::write(directory.join("site.pem"), generated.pem()).expect("a certificate");
     }
     let binds =
         "    binds:\n      - { address: node, port: 8443, tls: { certificates: [site.pem] } }\n";
-    let refused = fleet.spec("second").replacen("    binds:\n", binds, 1);
-    fleet.apply(1, &refused);
+    let rejected_spec = fleet.spec("second").replacen("    binds:\n", binds, 1);
+    fleet.apply(1, &rejected_spec);
     fleet.wait_apply(NODE, |apply| apply.state() == State::Failed);
 
     go_down(&fleet);
     let address = fleet.node(NODE).address();
-    // A process that was killed takes a moment to let go of its ports.
-    let other = wait_for("the port is released", PATIENCE, || {
+    // A killed process takes a moment to release its ports.
+    let port_holder = wait_for("the port is released", PATIENCE, || {
         let namespace = fleet.node(NODE).namespace();
         namespace.run(|| TcpListener::bind((address, 9090)))
     });
@@ -198,60 +199,61 @@ fn a_refused_spec_or_a_taken_port_keeps_nobody_from_the_rest() {
         apply.state() == State::Failed && apply.running_revision == first
     });
     fleet.assert_serves(NODE, "first");
-    drop(other);
-    let place = SocketAddr::from((address, 9090));
+    drop(port_holder);
+    let socket_address = SocketAddr::from((address, 9090));
     fleet.apply_everywhere(1, &fleet.spec_on("third", &[8080, 9090]));
     let connected = fleet
         .outside()
-        .run(|| std::net::TcpStream::connect_timeout(&place, SOON));
+        .run(|| std::net::TcpStream::connect_timeout(&socket_address, SOON));
     assert!(connected.is_ok(), "{connected:?}");
 }
 
 #[test]
 #[ignore = "needs root"]
-fn certificates_in_memory_are_put_back_before_haproxy_starts() {
+fn certificates_in_memory_are_restored_before_haproxy_starts() {
     let fleet = Fleet::builder()
         .settings(|settings| {
             let memory = settings.home.join("memory");
             settings.haproxy.push(format!("secrets_dir = {memory:?}"));
         })
         .start();
-    let made = Certificate::make(fleet.scratch().directory("www"), "www", "ec:prime256v1");
-    let files = ["key.pem", "chain.pem", "cert.pem"].map(|file| made.file(file));
-    let words = ["certificate", "put", "www.pem"];
-    let words: Vec<_> = words
+    let generated = Certificate::make(fleet.scratch().directory("www"), "www", "ec:prime256v1");
+    let files = ["key.pem", "chain.pem", "cert.pem"].map(|file| generated.file(file));
+    let args = ["certificate", "put", "www.pem"];
+    let args: Vec<_> = args
         .into_iter()
         .chain(files.iter().map(String::as_str))
         .collect();
-    fleet.client().run(&words).expect_code(0);
+    fleet.client().run(&args).expect_code(0);
     let binds =
         "    binds:\n      - { address: node, port: 8443, tls: { certificates: [www.pem] } }\n";
     let spec = fleet.spec("first").replacen("    binds:\n", binds, 1);
     fleet.apply_everywhere(1, &spec);
-    let place = SocketAddr::from((fleet.node(NODE).address(), 8443));
-    let seen = || shown(&fleet.client(), fleet.outside(), place);
+    let socket_address = SocketAddr::from((fleet.node(NODE).address(), 8443));
+    let presented_name = || shown(&fleet.client(), fleet.outside(), socket_address);
     let settings = fleet.node(NODE).settings();
     let certificate = settings.identity.join("cert.pem");
 
-    // Without the fleet, and with nothing but what is on the disk.
+    // The node cannot join the fleet, and has only the contents of its disk.
     go_down(&fleet);
-    let aside = certificate.with_extension("aside");
-    fs::rename(&certificate, &aside).expect("a certificate");
+    let moved = certificate.with_extension("aside");
+    fs::rename(&certificate, &moved).expect("a certificate");
     boot(&fleet, "first");
-    assert_eq!(seen().as_deref(), Some("www"));
+    assert_eq!(presented_name().as_deref(), Some("www"));
 
-    // Where the store is damaged too, they come with the fleet; until then all else is served.
+    // If the store is also damaged, the certificates return when the node rejoins. Until then HAProxy serves everything
+    // else.
     go_down(&fleet);
     let store = settings.data().join("state.redb");
     fs::write(&store, "?").expect("a store");
     boot(&fleet, "first");
-    assert_eq!(seen(), None);
+    assert_eq!(presented_name(), None);
     fleet.node(NODE).wait_logged("HAProxy serves without it");
     fs::remove_file(&store).expect("a damaged store");
-    fs::rename(&aside, &certificate).expect("a certificate");
+    fs::rename(&moved, &certificate).expect("a certificate");
     fleet.wait_formed();
     wait_for("the certificate is presented again", PATIENCE, || {
-        seen()
+        presented_name()
             .filter(|name| name == "www")
             .ok_or_else(|| fleet.node(NODE).log_tail(20))
     });
@@ -259,13 +261,13 @@ fn certificates_in_memory_are_put_back_before_haproxy_starts() {
 
 #[test]
 #[ignore = "needs root"]
-fn an_address_that_comes_late_is_waited_for() {
+fn agent_waits_for_its_address_to_be_assigned() {
     let fleet = Fleet::builder().nodes(1).prepare();
     let node = fleet.node(1);
     let address = format!("{}/24", node.address());
-    let ip = |words: &[&str]| {
+    let ip = |args: &[&str]| {
         let mut command = Command::new("ip");
-        node.namespace().output(command.args(words))
+        node.namespace().output(command.args(args))
     };
     let links = ip(&["-o", "-4", "address", "show"]);
     let line = links.lines().find(|line| line.contains(&address));
@@ -278,8 +280,8 @@ fn an_address_that_comes_late_is_waited_for() {
     fleet.wait_formed();
 }
 
-/// Starts the agent of the only node in `namespace`, with its log at `place`.
-fn start_logging_to(fleet: &Fleet, namespace: &Namespace, place: Stdio) -> std::process::Child {
+/// Starts the agent of the only node in `namespace`, with trace logging to `stderr`.
+fn start_logging_to(fleet: &Fleet, namespace: &Namespace, stderr: Stdio) -> std::process::Child {
     let settings = fleet.node(1).settings();
     settings.write();
     let mut command = settings.command();
@@ -287,26 +289,26 @@ fn start_logging_to(fleet: &Fleet, namespace: &Namespace, place: Stdio) -> std::
         .env("HAFLEET_AGENT_LOG__FILTER", "trace")
         .stdin(Stdio::null())
         .stdout(Stdio::null())
-        .stderr(place);
+        .stderr(stderr);
     namespace.spawn(&mut command)
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_log_that_nobody_takes_ends_and_stops_no_agent() {
+fn unwritable_log_neither_kills_nor_blocks_the_agent() {
     let fleet = Fleet::builder().nodes(1).prepare();
     let namespace = fleet.node(1).namespace();
     let full = File::options().write(true).open("/dev/full");
-    let (gone, writer) = std::io::pipe().expect("a pipe");
-    drop(gone);
+    let (closed_reader, writer) = std::io::pipe().expect("a pipe");
+    drop(closed_reader);
     let (mut unread, stuck) = std::io::pipe().expect("a pipe");
-    let places = [
+    let sinks = [
         ("full", Stdio::from(full.expect("every Linux has it"))),
         ("gone", Stdio::from(writer)),
         ("stuck", Stdio::from(stuck)),
     ];
-    for (marker, place) in places {
-        let mut agent = start_logging_to(&fleet, namespace, place);
+    for (marker, sink) in sinks {
+        let mut agent = start_logging_to(&fleet, namespace, sink);
         fleet.wait_formed();
         fleet.apply_everywhere(1, &fleet.spec(marker));
         fleet.wait_served(marker);
@@ -320,10 +322,10 @@ fn a_log_that_nobody_takes_ends_and_stops_no_agent() {
             agent.try_wait().expect("a child").is_some()
         });
     }
-    // There was more than a pipe holds, or it would prove nothing.
-    let mut held = vec![0; 1 << 20];
+    // The test is only meaningful if the log filled the pipe.
+    let mut buffer = vec![0; 1 << 20];
     let mut length = 0;
-    while let Ok(read @ 1..) = unread.read(&mut held[length..]) {
+    while let Ok(read @ 1..) = unread.read(&mut buffer[length..]) {
         length += read;
     }
     assert!(length >= 60_000, "{length} bytes");

@@ -1,4 +1,4 @@
-//! A fleet says when its clients get errors, and which change or which load balancer it is.
+//! Traffic analysis: the fleet reports client errors, and attributes them to a change or a node.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use hafleet_tests::fleet::{PATIENCE, written};
 use hafleet_tests::load::{Load, Plan};
 use hafleet_tests::{Fleet, wait_for};
 
-/// A spec that leads to the server on `port` what begins with `path`, and nothing else.
+/// Returns a spec that routes only the prefix `path`, to the server on `port`.
 fn routed(fleet: &Fleet, path: &str, port: u16) -> String {
     let server = fleet.outside_address();
     format!(
@@ -18,21 +18,21 @@ fn routed(fleet: &Fleet, path: &str, port: u16) -> String {
     )
 }
 
-/// Steady requests for `/` to all nodes.
+/// Starts a steady stream of requests for `/` to all nodes.
 fn load(fleet: &Fleet) -> Load {
     let targets = fleet.numbers().into_iter();
     let targets = targets.map(|number| fleet.node(number).traffic()).collect();
     Load::start(fleet.outside(), Plan { targets, rate: 60 })
 }
 
-/// Waits until the fleet tells the problem `id`, or until it does not.
-fn wait_told(fleet: &Fleet, id: &str, is_told: bool) -> Option<Problem> {
-    let what = format!("{id} is reported: {is_told}");
-    wait_for(&what, PATIENCE + PATIENCE, || {
+/// Waits until the problem `id` is present or absent, as `is_present` specifies.
+fn wait_told(fleet: &Fleet, id: &str, is_present: bool) -> Option<Problem> {
+    let description = format!("{id} is reported: {is_present}");
+    wait_for(&description, PATIENCE + PATIENCE, || {
         let status = fleet.status_of(1)?;
-        let told = status.problems.iter().find(|problem| problem.id == id);
-        match told.is_some() == is_told {
-            true => Ok(told.cloned()),
+        let reported = status.problems.iter().find(|problem| problem.id == id);
+        match reported.is_some() == is_present {
+            true => Ok(reported.cloned()),
             false => Err(format!("{:?}", status.problems)),
         }
     })
@@ -40,7 +40,7 @@ fn wait_told(fleet: &Fleet, id: &str, is_told: bool) -> Option<Problem> {
 
 #[test]
 #[ignore = "needs root"]
-fn requests_that_fit_no_route_since_a_change_are_told_and_take_it_back() {
+fn change_that_breaks_routing_is_reported_and_rolled_back() {
     let fleet = Fleet::builder().start();
     let _server = fleet.start_servers([8101]);
     let client = fleet.client();
@@ -49,10 +49,10 @@ fn requests_that_fit_no_route_since_a_change_are_told_and_take_it_back() {
     let load = load(&fleet);
     wait_for("all nodes have served requests", PATIENCE, || {
         let query = "lbs.all(lb, sum(lb.frontends.map(f, f.hrsp_2xx)) > 100)";
-        let asked = client.run(&["query", query]);
-        match asked.stdout.trim() {
+        let result = client.run(&["query", query]);
+        match result.stdout.trim() {
             "true" => Ok(()),
-            _ => Err(asked),
+            _ => Err(result),
         }
     });
 
@@ -66,25 +66,25 @@ fn requests_that_fit_no_route_since_a_change_are_told_and_take_it_back() {
     );
     wait_told(&fleet, "requests-unanswered", false);
 
-    // A server that does not listen: no health check says so.
+    // The server does not listen, and there is no health check to detect that.
     let bad = client.apply(&routed(&fleet, "/", 8199), &options);
     assert_eq!(bad.code, Some(1), "{bad}");
     assert!(bad.stderr.contains("backend app"), "{bad}");
     wait_told(&fleet, "requests-unanswered", false);
 
-    // What changes nothing for clients is let pass.
-    let fine = format!("{}# said otherwise\n", routed(&fleet, "/", 8101));
-    client.apply(&fine, &options).expect_code(0);
+    // A change that does not affect clients passes.
+    let harmless = format!("{}# said otherwise\n", routed(&fleet, "/", 8101));
+    client.apply(&harmless, &options).expect_code(0);
 
-    // Without the option somebody else has to see it.
-    let typed = routed(&fleet, "/shop", 8101);
-    let typed = written(&client.apply(&typed, &["--wait", "30s"]));
-    let told = wait_told(&fleet, "requests-unanswered", true).expect("a problem");
-    assert_eq!(told.level(), problem::Level::Critical, "{told:?}");
-    assert_eq!(told.subject, "web");
-    assert!(told.cause.contains(&typed), "{told:?}");
-    let command: Vec<_> = told.next_step.split(' ').skip(1).collect();
-    assert_eq!(command[0], "rollback", "{told:?}");
+    // Without `--rollback-on-failure`, status reports the problem and an operator has to roll back.
+    let typo_spec = routed(&fleet, "/shop", 8101);
+    let typo_revision = written(&client.apply(&typo_spec, &["--wait", "30s"]));
+    let reported = wait_told(&fleet, "requests-unanswered", true).expect("a problem");
+    assert_eq!(reported.level(), problem::Level::Critical, "{reported:?}");
+    assert_eq!(reported.subject, "web");
+    assert!(reported.cause.contains(&typo_revision), "{reported:?}");
+    let command: Vec<_> = reported.next_step.split(' ').skip(1).collect();
+    assert_eq!(command[0], "rollback", "{reported:?}");
     client.run(&command).expect_code(0);
     wait_told(&fleet, "requests-unanswered", false);
     drop(load);
@@ -92,7 +92,7 @@ fn requests_that_fit_no_route_since_a_change_are_told_and_take_it_back() {
 
 #[test]
 #[ignore = "needs root"]
-fn the_load_balancer_is_named_whose_connections_fail_behind_retries() {
+fn identifies_the_node_whose_connect_failures_are_hidden_by_retries() {
     let fleet = Fleet::builder().start();
     let _server = fleet.start_servers([8101]);
     let client = fleet.client();
@@ -100,19 +100,19 @@ fn the_load_balancer_is_named_whose_connections_fail_behind_retries() {
     client.apply(&spec, &["--wait", "30s"]).expect_code(0);
     let load = load(&fleet);
 
-    let sick = fleet.node(3).namespace();
-    let nft = |rule: &str| sick.output(Command::new("nft").arg(rule));
+    let faulty_namespace = fleet.node(3).namespace();
+    let nft = |rule: &str| faulty_namespace.output(Command::new("nft").arg(rule));
     nft("add table ip sick");
     nft("add chain ip sick out { type filter hook output priority 0; }");
     nft(
         "add rule ip sick out tcp dport 8101 tcp flags syn numgen random mod 100 < 5 reject with tcp reset",
     );
-    let begun = Instant::now();
-    let told = wait_told(&fleet, "lb-worse", true).expect("a problem");
-    let took = begun.elapsed();
-    assert!(took < Duration::from_secs(60), "reported after {took:?}");
-    assert_eq!(told.node_ids, ["n3"], "{told:?}");
-    assert_eq!(told.next_step, "hafleet node drain n3");
+    let started = Instant::now();
+    let reported = wait_told(&fleet, "lb-worse", true).expect("a problem");
+    let elapsed = started.elapsed();
+    assert!(elapsed < Duration::from_secs(60), "reported after {elapsed:?}");
+    assert_eq!(reported.node_ids, ["n3"], "{reported:?}");
+    assert_eq!(reported.next_step, "hafleet node drain n3");
 
     let outcome = load.stop();
     assert!(

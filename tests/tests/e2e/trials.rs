@@ -1,5 +1,5 @@
-//! What is broken on purpose, under load and under writes, and what has to hold after each: no request is lost but
-//! those of an HAProxy that was itself broken, the fleet settles, and no acknowledged write is.
+//! Fault injection under traffic and concurrent writes. After each fault the fleet must converge, with no acknowledged
+//! write lost, and no failed request except at an HAProxy that was itself the target.
 
 use std::collections::BTreeSet;
 use std::env;
@@ -16,7 +16,6 @@ use hafleet_tests::{Fleet, Trial, wait_for};
 
 /// A day, in seconds.
 const DAY: i64 = 86_400;
-/// The length of a large spec.
 const FIVE_MEGABYTES: usize = 5_000_000;
 
 fn boxed(fault: impl Fault + 'static) -> Box<dyn Fault> {
@@ -25,7 +24,7 @@ fn boxed(fault: impl Fault + 'static) -> Box<dyn Fault> {
 
 #[test]
 #[ignore = "needs root"]
-fn cuts_and_bad_paths() {
+fn tolerates_partitions_packet_loss_and_delay() {
     let trial = Trial::begin();
     let leader = trial.fleet().leader();
     trial.bear([
@@ -39,7 +38,7 @@ fn cuts_and_bad_paths() {
 
 #[test]
 #[ignore = "needs root"]
-fn processes_that_end_or_stand_still() {
+fn tolerates_killed_and_paused_processes() {
     let trial = Trial::begin();
     let (leader, follower) = (trial.fleet().leader(), trial.fleet().follower());
     trial.bear([
@@ -55,7 +54,7 @@ fn processes_that_end_or_stand_still() {
 
 #[test]
 #[ignore = "needs root"]
-fn disks_and_clocks() {
+fn tolerates_disk_and_clock_faults() {
     let trial = Trial::begin();
     let (leader, follower) = (trial.fleet().leader(), trial.fleet().follower());
     trial.bear([
@@ -67,27 +66,27 @@ fn disks_and_clocks() {
     ]);
 }
 
-/// In the order that the book names: the leader last. In between, agents of both versions take writes of every kind, and what
-/// was written in between is everywhere in the end.
+/// Upgrades the leader last, as the manual recommends. Agents of both versions accept every kind of write during the
+/// upgrade, and all those writes reach every node.
 #[test]
 #[ignore = "needs root"]
-fn a_rolling_upgrade() {
+fn rolling_upgrade_loses_no_requests_or_writes() {
     let fleet = Fleet::builder().of_previous_version().start();
     let trial = Trial::of(fleet);
     let mut weight = 0;
     let upgrade = trial.judge("a rolling upgrade", [], || {
-        let mut earlier: BTreeSet<_> = trial.fleet().numbers().into_iter().collect();
-        while let Some(number) = next_to_upgrade(trial.fleet(), &earlier) {
-            earlier.remove(&number);
+        let mut outdated: BTreeSet<_> = trial.fleet().numbers().into_iter().collect();
+        while let Some(number) = next_to_upgrade(trial.fleet(), &outdated) {
+            outdated.remove(&number);
             let node = trial.fleet().node(number);
             let mut settings = node.settings().clone();
             settings.program = hafleet();
             node.terminate_agent();
             node.start_agent_as(&settings);
-            for asked in trial.fleet().numbers() {
-                trial.write_when_taken(&[asked], &[]);
+            for entry_node in trial.fleet().numbers() {
+                trial.write_when_taken(&[entry_node], &[]);
                 weight += 1;
-                weigh(trial.fleet(), asked, weight);
+                weigh(trial.fleet(), entry_node, weight);
             }
         }
     });
@@ -102,33 +101,33 @@ fn a_rolling_upgrade() {
             let overrides: v1::ListOverridesResponse = listed.json();
             let servers = overrides.servers.iter();
             let weights: Vec<_> = servers.map(|server| server.weight).collect();
-            let is_it = weights == [Some(weight)];
-            is_it.then_some(()).ok_or_else(|| format!("{weights:?}"))
+            let is_expected = weights == [Some(weight)];
+            is_expected.then_some(()).ok_or_else(|| format!("{weights:?}"))
         });
     }
 }
 
-/// Gives a server a weight by hand, through node `asked`.
-fn weigh(fleet: &Fleet, asked: usize, weight: u32) {
+/// Overrides a server's weight through `entry_node`, retrying until the write is accepted.
+fn weigh(fleet: &Fleet, entry_node: usize, weight: u32) {
     let weight = weight.to_string();
     wait_for("the weight is accepted", PATIENCE, || {
-        let client = fleet.client_of(asked);
+        let client = fleet.client_of(entry_node);
         let finished = client.run(&["server", "weight", "app/s0", &weight]);
         (finished.code == Some(0)).then_some(()).ok_or(finished)
     });
 }
 
-/// One of `earlier`, and the leader only if no other is left.
-fn next_to_upgrade(fleet: &Fleet, earlier: &BTreeSet<usize>) -> Option<usize> {
+/// Returns one of the `outdated` nodes, and the leader only if no other is left.
+fn next_to_upgrade(fleet: &Fleet, outdated: &BTreeSet<usize>) -> Option<usize> {
     let leader = fleet.leader();
-    let others = earlier.iter().find(|number| **number != leader);
-    others.or_else(|| earlier.first()).copied()
+    let others = outdated.iter().find(|number| **number != leader);
+    others.or_else(|| outdated.first()).copied()
 }
 
-/// Twenty, or as many as `HAFLEET_APPLIES` says: `make apply-test`.
+/// Applies 20 specs, or the number in `HAFLEET_APPLIES` (`make apply-test`).
 #[test]
 #[ignore = "needs root"]
-fn applies_in_a_row() {
+fn consecutive_applies_lose_no_requests() {
     let trial = Trial::of(Fleet::builder().start());
     let count = env::var("HAFLEET_APPLIES").map_or(20, |count| count.parse().expect("a number"));
     let applies = trial.judge("consecutive applies", [], || {
@@ -143,7 +142,7 @@ fn applies_in_a_row() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_spec_of_five_megabytes() {
+fn replicates_a_five_megabyte_spec() {
     let (fleet, _) = Fleet::serving();
     let revision = apply_when_taken(
         &fleet,
@@ -153,20 +152,20 @@ fn a_spec_of_five_megabytes() {
     fleet.wait_converged(&revision);
     fleet.wait_served("large");
 
-    let away = fleet.follower();
-    fleet.kill_agent(away);
+    let offline = fleet.follower();
+    fleet.kill_agent(offline);
     let spec = large(&fleet.spec("larger"), FIVE_MEGABYTES);
-    let revision = apply_when_taken(&fleet, fleet.but(&[away])[0], &spec);
-    fleet.restart(away);
+    let revision = apply_when_taken(&fleet, fleet.but(&[offline])[0], &spec);
+    fleet.restart(offline);
     fleet.wait_converged(&revision);
     fleet.wait_served("larger");
 
     let too_large = large(&fleet.spec("too-large"), 17_000_000);
-    let refused = fleet.client().apply(&too_large, &[]).expect_code(2);
-    refused.expect_complaint(&["16777216"]);
+    let rejected = fleet.client().apply(&too_large, &[]).expect_code(2);
+    rejected.expect_complaint(&["16777216"]);
 }
 
-/// Applies `spec` through node `number`; again where the leader was too busy with it to prove that it lives.
+/// Applies `spec` through node `number`. Retries, because processing a large spec can delay the leader's heartbeats.
 fn apply_when_taken(fleet: &Fleet, number: usize, spec: &str) -> String {
     wait_for("the write is accepted", PATIENCE, || {
         let finished = fleet.client_of(number).apply(spec, &[]);
@@ -178,7 +177,7 @@ fn apply_when_taken(fleet: &Fleet, number: usize, spec: &str) -> String {
     })
 }
 
-/// `spec` with routes and comments up to `bytes`.
+/// Pads `spec` with routes and comments to a size of `bytes`.
 fn large(spec: &str, bytes: usize) -> String {
     let route = |number| format!("      - {{ path_prefix: /area-{number}, backend: app }}\n");
     let routes: String = (0..200).map(route).collect();

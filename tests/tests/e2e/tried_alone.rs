@@ -1,12 +1,12 @@
-//! A machine that somebody tried alone, with the fleet's name and authority, and that then joins the fleet: whatever it has, and
-//! however high its revisions are, the fleet's stay.
+//! A node that ran standalone with the fleet's name and root CA, and then joins the fleet. The fleet's documents win,
+//! even if the node's revisions are higher (invariant I14).
 
 use hafleet_api::v1;
 use hafleet_tests::agent::PORT;
 use hafleet_tests::fleet::PATIENCE;
 use hafleet_tests::{Fleet, wait_for};
 
-/// The node that was tried alone.
+/// The node that first runs standalone.
 const ALONE: usize = 4;
 
 fn revision(info: Option<&v1::RevisionInfo>) -> &str {
@@ -15,7 +15,7 @@ fn revision(info: Option<&v1::RevisionInfo>) -> &str {
 
 #[test]
 #[ignore = "needs root"]
-fn a_machine_that_was_tried_alone_takes_what_the_fleet_has_when_it_joins() {
+fn standalone_node_adopts_the_fleets_spec_when_it_joins() {
     let seeds: Vec<_> = (1..ALONE)
         .map(|number| format!("10.77.0.{}:{PORT}", 10 + number))
         .collect();
@@ -23,11 +23,11 @@ fn a_machine_that_was_tried_alone_takes_what_the_fleet_has_when_it_joins() {
         .nodes(4)
         .settings(move |settings| settings.seeds.clone_from(&seeds))
         .prepare();
-    let of_fleet = [1, 2, 3];
-    for number in of_fleet {
+    let members = [1, 2, 3];
+    for number in members {
         fleet.node(number).start_agent();
     }
-    fleet.leader_among(&of_fleet);
+    fleet.leader_among(&members);
     for number in 1..=4 {
         fleet.apply(1, &fleet.spec(&format!("write-{number}")));
     }
@@ -37,15 +37,15 @@ fn a_machine_that_was_tried_alone_takes_what_the_fleet_has_when_it_joins() {
     joining.tell_seeds(false);
     joining.start_agent();
     fleet.leader_among(&[ALONE]);
-    // As people do who try things: the same text as the fleet's first.
+    // The standalone node starts with the same text as the fleet's first spec, as is likely when a user experiments.
     fleet.apply(ALONE, &fleet.spec("write-1"));
     for _ in 0..2 {
         fleet.restart(ALONE);
         fleet.leader_among(&[ALONE]);
     }
-    let tried = fleet.apply(ALONE, &fleet.spec("tried-alone"));
+    let standalone_revision = fleet.apply(ALONE, &fleet.spec("tried-alone"));
     let term = |revision: &str| -> Option<u64> { revision.split('.').next()?.parse().ok() };
-    assert!(term(&tried) > term(&newest), "{tried} and {newest}");
+    assert!(term(&standalone_revision) > term(&newest), "{standalone_revision} and {newest}");
 
     joining.kill_agent();
     joining.tell_seeds(true);
@@ -53,34 +53,34 @@ fn a_machine_that_was_tried_alone_takes_what_the_fleet_has_when_it_joins() {
     for number in fleet.numbers() {
         let status = wait_for("the node has the fleet's spec and lists the conflict", PATIENCE, || {
             let status = fleet.status_of(number)?;
-            let is_so = revision(status.spec.as_ref()) == newest
+            let has_converged = revision(status.spec.as_ref()) == newest
                 && status.nodes.len() == ALONE
-                && status.conflicts.iter().any(|lost| lost.revision == tried);
-            is_so
+                && status.conflicts.iter().any(|conflict| conflict.revision == standalone_revision);
+            has_converged
                 .then_some(status.clone())
                 .ok_or(format!("{status:#?}"))
         });
-        let own = status.spec.as_ref().map(|spec| spec.origin.clone());
-        let lost = status.conflicts.iter().map(|lost| &lost.origin);
+        let fleet_origin = status.spec.as_ref().map(|spec| spec.origin.clone());
+        let conflict_origins = status.conflicts.iter().map(|conflict_origins| &conflict_origins.origin);
         assert!(
-            lost.clone()
-                .all(|origin| Some(origin) != own.as_ref() && !origin.is_empty())
+            conflict_origins.clone()
+                .all(|origin| Some(origin) != fleet_origin.as_ref() && !origin.is_empty())
         );
-        assert_eq!(status.conflicts.len(), lost.count());
+        assert_eq!(status.conflicts.len(), conflict_origins.count());
     }
     fleet.wait_served("of-the-fleet");
     joining.wait_logged("of another fleet");
-    for words in [["status"].as_slice(), &["spec", "history"]] {
-        let shown = fleet.client_of(1).run(words).expect_code(0);
+    for args in [["status"].as_slice(), &["spec", "history"]] {
+        let output = fleet.client_of(1).run(args).expect_code(0);
         assert!(
-            shown.stdout.contains("from another fleet") && shown.stdout.contains(&tried),
-            "{shown}"
+            output.stdout.contains("from another fleet") && output.stdout.contains(&standalone_revision),
+            "{output}"
         );
     }
 
-    // On purpose it becomes the fleet's.
+    // An operator can still restore the standalone spec explicitly.
     let client = fleet.client_of(2);
-    let taken = client.run(&["spec", "rollback", &tried, "-m", "it was right"]);
-    taken.expect_code(0);
+    let restored = client.run(&["spec", "rollback", &standalone_revision, "-m", "it was right"]);
+    restored.expect_code(0);
     fleet.wait_served("tried-alone");
 }

@@ -1,5 +1,5 @@
-//! The manual's pages on the tasks that users look for first: what they say to type works, in their order, on a fleet as their
-//! reader has it.
+//! Runs the commands on the manual's most important how-to pages, in order, on a fleet like the one that each page
+//! assumes.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,7 +18,7 @@ use hafleet_tests::{wait_for, while_it_lasts};
 const PATIENCE: Duration = Duration::from_secs(60);
 
 #[test]
-fn the_readme_leads_to_each_of_them() {
+fn readme_links_to_each_tested_page() {
     let readme = fs::read_to_string(repository().join("README.md")).expect("the README");
     let pages = [
         "keepalived.md",
@@ -30,8 +30,8 @@ fn the_readme_leads_to_each_of_them() {
         "security.md",
         "api.md",
     ];
-    let missing = pages.map(|page| format!("(docs/src/{page})"));
-    let missing: Vec<_> = missing
+    let links = pages.map(|page| format!("(docs/src/{page})"));
+    let missing: Vec<_> = links
         .iter()
         .filter(|link| !readme.contains(*link))
         .collect();
@@ -40,7 +40,7 @@ fn the_readme_leads_to_each_of_them() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_load_balancer_is_down() {
+fn members_page_replaces_a_failed_node() {
     let Some(mut reader) = Reader::with_fleet("members.md") else {
         return;
     };
@@ -55,7 +55,7 @@ fn a_load_balancer_is_down() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_route_and_a_certificate() {
+fn changes_page_adds_a_route_and_a_certificate() {
     let Some(mut reader) = Reader::with_fleet("changes.md") else {
         return;
     };
@@ -63,10 +63,10 @@ fn a_route_and_a_certificate() {
     reader.serve("10.0.2.11:8080", "api1");
     reader.follow_to("hafleet apply shop.yaml");
     for (path, server) in [("", "site1"), ("api/", "api1")] {
-        let ask = format!(
+        let curl = format!(
             "curl -sf --cacert fullchain.pem --resolve www.example.com:443:192.0.2.12 https://www.example.com/{path}"
         );
-        assert_eq!(reader.types("lb1", &ask), server, "{path}");
+        assert_eq!(reader.types("lb1", &curl), server, "{path}");
     }
     reader.follow();
     reader.wait_well();
@@ -74,7 +74,7 @@ fn a_route_and_a_certificate() {
 
 #[test]
 #[ignore = "needs root"]
-fn access_for_the_team() {
+fn security_page_grants_and_revokes_access() {
     let Some(mut reader) = Reader::with_fleet("security.md") else {
         return;
     };
@@ -85,7 +85,7 @@ fn access_for_the_team() {
 
 #[test]
 #[ignore = "needs root"]
-fn an_upgrade() {
+fn upgrading_page_upgrades_without_failed_requests() {
     if !has("apt") {
         return;
     }
@@ -98,7 +98,7 @@ fn an_upgrade() {
         if reader.add(name).is_none() {
             return;
         }
-        // Its hafleet comes from the package, and the package may start it.
+        // Install hafleet from the package, and allow the package to start services.
         reader.types(
             name,
             "umount /usr/local/bin/hafleet && rm /usr/local/bin/hafleet",
@@ -113,7 +113,7 @@ fn an_upgrade() {
     let load = reader
         .site
         .load(&FLEET.map(|name| reader.machine(name)), 100);
-    // The leader comes last.
+    // The leader is upgraded last.
     for name in ["lb2", "lb3", "lb1"] {
         reader.follow_to("apt install ./hafleet_*.deb");
         let running = "readlink /proc/$(systemctl show --value --property MainPID hafleet)/exe";
@@ -132,22 +132,22 @@ fn an_upgrade() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_program_that_calls_the_api() {
+fn api_page_calls_the_api_from_python() {
     let Some(python) = python() else { return };
     let site = Site::of_manual();
     copy(&repository().join("proto"), &site.shared().join("proto"));
-    let mut programs = python.parent().expect("a program is in a directory");
+    let mut bin_dir = python.parent().expect("a program is in a directory");
     // Each machine has a private /tmp, which would hide the Python environment of a clone there.
-    if programs.starts_with("/tmp") {
-        copy(programs.parent().unwrap(), &site.shared().join("venv"));
-        programs = Path::new("/srv/venv/bin");
+    if bin_dir.starts_with("/tmp") {
+        copy(bin_dir.parent().unwrap(), &site.shared().join("venv"));
+        bin_dir = Path::new("/srv/venv/bin");
     }
     let Some(mut reader) = Reader::of("api.md", site, BTreeMap::new()).set_up() else {
         return;
     };
-    // What its reader has: the source tree, and a Python with gRPC.
+    // The page assumes the source tree and a Python with gRPC.
     reader.types("lb1", "ln -s /srv/proto .");
-    reader.types("lb1", &format!("PATH={}:$PATH", programs.display()));
+    reader.types("lb1", &format!("PATH={}:$PATH", bin_dir.display()));
     reader.follow();
 }
 
@@ -159,7 +159,7 @@ fn copy(from: &Path, to: &Path) {
 
 #[test]
 #[ignore = "needs root"]
-fn servers_in_ec2_by_tag() {
+fn ec2_page_discovers_servers_by_tag() {
     let site = Site::of_manual();
     let cloud = site.outside.run(|| Cloud::start_at([192, 0, 2, 1].into()));
     let environment = cloud.environment().into();
@@ -185,25 +185,25 @@ fn servers_in_ec2_by_tag() {
 
 #[test]
 #[ignore = "needs root"]
-fn two_load_balancers_with_keepalived() {
+fn keepalived_page_fails_over_both_vips() {
     if !has("keepalived") {
         return;
     }
     let Some(mut reader) = Reader::with_adopted("keepalived.md", &["lb1", "lb2"]) else {
         return;
     };
-    // What its reader has: a keepalived that gives the address to any of the two.
-    let usual = "vrrp_instance web {\n interface eth0\n state BACKUP\n virtual_router_id 51\n virtual_ipaddress {\n 192.0.2.10/24\n }\n}\n";
+    // The page assumes an existing keepalived that assigns its VIP to either node.
+    let keepalived_conf = "vrrp_instance web {\n interface eth0\n state BACKUP\n virtual_router_id 51\n virtual_ipaddress {\n 192.0.2.10/24\n }\n}\n";
     let unit = "[Unit]\nDefaultDependencies=no\n[Service]\nType=notify\nNotifyAccess=all\n\
                 ExecStart=/usr/sbin/keepalived --dont-fork\nExecReload=/bin/kill -HUP $MAINPID\n";
     for name in ["lb1", "lb2"] {
         let systemd = &reader.machine(name).systemd;
         systemd.write("/etc/systemd/system/keepalived.service", unit);
-        systemd.write("/etc/keepalived/keepalived.conf", usual);
+        systemd.write("/etc/keepalived/keepalived.conf", keepalived_conf);
         systemd.order(&["daemon-reload"]);
         systemd.order(&["start", "keepalived"]);
     }
-    // Beside that one, hafleet moves an address of its own.
+    // hafleet manages a second VIP alongside the existing one.
     reader.follow_to("hafleet status");
     wait_moving(&reader, &["lb1", "lb2"]);
     reader.follow_to("hafleet node drain lb1");
@@ -218,33 +218,33 @@ fn two_load_balancers_with_keepalived() {
     for name in ["lb1", "lb2"] {
         reader.types(name, "systemctl stop hafleet");
     }
-    // No check succeeds any more, and one machine has the address all the same.
+    // All health checks now fail, but one machine still holds the VIP.
     while_it_lasts(Instant::now(), Duration::from_secs(10), || ());
     wait_at(&reader, "lb1");
 }
 
-/// Waits until the machine `name` alone has the address that moves, and clients are served there.
+/// Waits until only the machine `name` holds the existing keepalived's VIP, and serves clients on it.
 fn wait_at(reader: &Reader, name: &str) {
     wait_served_at(reader, 10, &[name]);
 }
 
-/// The same of the address that hafleet moves, at one of the machines `names`.
+/// Waits until exactly one of the machines `names` holds hafleet's VIP, and serves clients on it.
 fn wait_moving(reader: &Reader, names: &[&str]) {
     wait_served_at(reader, 20, names);
 }
 
-fn wait_served_at(reader: &Reader, last: u8, names: &[&str]) {
+fn wait_served_at(reader: &Reader, last_octet: u8, names: &[&str]) {
     wait_for("the VIP is on the expected machine", PATIENCE, || {
-        let has_it = |name: &&str| {
+        let holds_vip = |name: &&str| {
             let addresses = reader.machine(name).run("ip", &["-brief", "address"]);
-            addresses.text.contains(&format!("192.0.2.{last}/"))
+            addresses.text.contains(&format!("192.0.2.{last_octet}/"))
         };
-        let holders: Vec<_> = ["lb1", "lb2"].into_iter().filter(has_it).collect();
+        let holders: Vec<_> = ["lb1", "lb2"].into_iter().filter(holds_vip).collect();
         if holders.len() != 1 || !names.contains(&holders[0]) {
             return Err(format!("the VIP is held by {holders:?}"));
         }
-        let web = ([192, 0, 2, last], 80).into();
-        let answer = ask_from(&reader.site.outside, web, Duration::from_secs(1));
-        answer.map(drop).map_err(|fault| fault.to_string())
+        let web = ([192, 0, 2, last_octet], 80).into();
+        let response = ask_from(&reader.site.outside, web, Duration::from_secs(1));
+        response.map(drop).map_err(|error| error.to_string())
     });
 }

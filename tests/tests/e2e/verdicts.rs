@@ -78,8 +78,8 @@ fn wait_for_wave(fleet: &Fleet, wave: u32) {
 
 fn wait_until_served(fleet: &Fleet) {
     wait_until("all nodes serve clients", PATIENCE, || {
-        let mut answers = fleet.numbers().into_iter().map(|number| fleet.ask(number));
-        answers.all(|answer| answer.is_ok())
+        let mut responses = fleet.numbers().into_iter().map(|number| fleet.ask(number));
+        responses.all(|response| response.is_ok())
     });
 }
 
@@ -182,7 +182,7 @@ fn failure_in_the_last_wave_is_rolled_back() {
 
 #[test]
 #[ignore = "needs root"]
-fn single_node_commits_at_once_and_rolls_back_by_itself() {
+fn single_node_commits_immediately_and_rolls_back_automatically() {
     let fleet = fleet(1, &staged("", ""));
     let _load = load(&fleet, &[1]);
     written(&fleet.client().apply(&staged("", BREAK), &[]));
@@ -238,7 +238,7 @@ fn displaced_apply_exits_with_status_1() {
                 .expect_complaint(&["ada (admin)"]);
         });
     };
-    let run = |words: &[&str]| drop(client.run(words).expect_code(0));
+    let run = |args: &[&str]| drop(client.run(args).expect_code(0));
     let current = || client.run(&["spec", "get"]).expect_code(0).stdout;
     let urgent = |field| drop(client.apply(&slow(field), &["--now"]).expect_code(0));
 
@@ -281,10 +281,10 @@ fn queued_apply_does_not_undo_the_change_that_it_waited_for() {
     assert_eq!(failed.count(), 2, "{audit}");
 
     // Another admin is only warned, because the revision existed before the command started.
-    let authority = fleet.authority().directory();
+    let ca_directory = fleet.authority().directory();
     let (ca, out) = (
-        authority.display().to_string(),
-        authority.with_file_name("bob").display().to_string(),
+        ca_directory.display().to_string(),
+        ca_directory.with_file_name("bob").display().to_string(),
     );
     let issue = [
         "pki",

@@ -1,4 +1,4 @@
-//! A spec with `rollout`: one load balancer has each change first, and the others follow, whoever leads.
+//! Specs with a `rollout` policy: each change reaches one node first and then the others, even across a leader change.
 
 use std::time::{Duration, Instant};
 
@@ -9,15 +9,15 @@ use hafleet_tests::load::{Load, Plan};
 use hafleet_tests::spec::{MARKER, marked};
 use hafleet_tests::{Fleet, wait_for};
 
-/// `spec` for a fleet that changes in waves, each of which is watched for so many seconds.
+/// Adds a two-wave rollout policy to `spec`, in which each wave is observed for `settle` seconds.
 fn in_waves(spec: &str, settle: u32) -> String {
     format!("{spec}rollout: {{waves: [1, 100%], settle: {settle}s, patience: {settle}s}}\n")
 }
 
-/// A fleet of three that serves `first` and changes in waves.
+/// Starts a three-node fleet that serves `first` and has a rollout policy.
 fn serving(settle: u32) -> Fleet {
     let (fleet, _) = Fleet::serving();
-    // Nothing that clients notice changes, so it needs no waves.
+    // Adding the policy does not affect clients, so it starts no rollout.
     let first = in_waves(&fleet.spec("first"), settle);
     let applied = fleet.client().apply(&first, &["--wait", "30s"]);
     let applied = applied.expect_code(0).json::<v1::WriteSpecResponse>();
@@ -26,15 +26,15 @@ fn serving(settle: u32) -> Fleet {
 }
 
 fn rollout(fleet: &Fleet) -> v1::GetRolloutResponse {
-    let words = ["rollout", "--output", "json"];
-    fleet.client().run(&words).expect_code(0).json()
+    let args = ["rollout", "--output", "json"];
+    fleet.client().run(&args).expect_code(0).json()
 }
 
-/// How many nodes serve the spec with `marker`.
+/// Returns the number of nodes that serve the spec with `marker`.
 fn served(fleet: &Fleet, marker: &str) -> usize {
     let numbers = fleet.numbers().into_iter();
-    let answers = numbers.filter_map(|number| fleet.ask(number).ok());
-    let marked = answers.filter(|answer| answer.header(MARKER) == Some(marker));
+    let responses = numbers.filter_map(|number| fleet.ask(number).ok());
+    let marked = responses.filter(|response| response.header(MARKER) == Some(marker));
     marked.count()
 }
 
@@ -46,22 +46,22 @@ fn load(fleet: &Fleet) -> Load {
 
 #[test]
 #[ignore = "needs root"]
-fn one_node_has_a_change_first_and_the_others_follow() {
+fn change_reaches_one_node_before_the_others() {
     let fleet = serving(3);
     let load = load(&fleet);
     let second = in_waves(&fleet.spec("second"), 3);
     let applied = fleet.client().apply(&second, &["-m", "a change"]);
     applied.expect_code(0);
     assert_eq!(served(&fleet, "second"), 1);
-    let shown = rollout(&fleet).rollout.unwrap_or_default();
-    assert_eq!((shown.wave, shown.waves.len()), (1, 2));
-    // The same again changes nothing, and another one waits for its turn.
+    let active = rollout(&fleet).rollout.unwrap_or_default();
+    assert_eq!((active.wave, active.waves.len()), (1, 2));
+    // Applying the same spec again does nothing. Another spec has to wait for the rollout to finish.
     fleet.client().apply(&second, &[]).expect_code(0);
     let third = in_waves(&fleet.spec("third"), 3);
-    let refused = fleet.client().apply(&third, &[]).expect_code(3);
+    let rejected = fleet.client().apply(&third, &[]).expect_code(3);
     assert!(
-        refused.stderr.contains("a rollout by ada (admin)"),
-        "{refused}"
+        rejected.stderr.contains("a rollout by ada (admin)"),
+        "{rejected}"
     );
     let applied = fleet.client().apply(&third, &["--wait", "60s"]);
     applied.expect_code(0);
@@ -75,11 +75,11 @@ fn one_node_has_a_change_first_and_the_others_follow() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_change_that_does_harm_reaches_one_node_alone_and_a_person_has_the_last_word() {
+fn regression_stops_at_the_canary_and_operators_control_rollouts() {
     let fleet = serving(30);
     let canary = fleet.follower();
-    let others = load(&fleet);
-    // No server answers there.
+    let traffic = load(&fleet);
+    // No server listens on this port.
     let bad = marked("bad", &[(fleet.outside_address(), 9).into()]);
     let bad = in_waves(&bad, 30);
     let applied = fleet
@@ -88,14 +88,14 @@ fn a_change_that_does_harm_reaches_one_node_alone_and_a_person_has_the_last_word
         .expect_code(1);
     assert!(applied.stderr.contains("rolled back: "), "{applied}");
     fleet.wait_served("first");
-    let outcome = others.stop();
+    let outcome = traffic.stop();
     assert!(outcome.failed() < 1_000, "{outcome}");
-    let again = fleet.client().apply(&bad, &[]).expect_code(3);
-    assert!(again.stderr.contains("--again"), "{again}");
+    let repeated = fleet.client().apply(&bad, &[]).expect_code(3);
+    assert!(repeated.stderr.contains("--again"), "{repeated}");
 
     let second = in_waves(&fleet.spec("second"), 30);
     fleet.client().apply(&second, &[]).expect_code(0);
-    let run = |words: &[&str]| fleet.client().run(words).expect_code(0);
+    let run = |args: &[&str]| fleet.client().run(args).expect_code(0);
     run(&["rollout", "pause", "-m", "lunch"]);
     let status = run(&["rollout"]);
     assert!(status.stdout.contains("lunch"), "{status}");
@@ -109,7 +109,7 @@ fn a_change_that_does_harm_reaches_one_node_alone_and_a_person_has_the_last_word
         .apply(&first, &["--now", "--wait", "30s"])
         .expect_code(0);
     fleet.wait_served("first");
-    // The fleet's spec again ends what goes out.
+    // Applying the current spec again aborts the rollout.
     fleet.client().apply(&second, &[]).expect_code(0);
     assert_eq!(served(&fleet, "second"), 1);
     fleet
@@ -124,7 +124,7 @@ fn a_change_that_does_harm_reaches_one_node_alone_and_a_person_has_the_last_word
 
 #[test]
 #[ignore = "needs root"]
-fn a_new_leader_goes_on_with_the_wave() {
+fn new_leader_continues_the_rollout() {
     let fleet = serving(5);
     let second = in_waves(&fleet.spec("second"), 5);
     fleet.client().apply(&second, &[]).expect_code(0);
@@ -138,9 +138,9 @@ fn a_new_leader_goes_on_with_the_wave() {
 
 #[test]
 #[ignore = "needs root"]
-fn what_other_nodes_would_refuse_does_not_stay() {
+fn spec_that_later_nodes_reject_is_rolled_back() {
     let fleet = serving(4);
-    // Gone once the first node has read it.
+    // The file is deleted after the first node has read it.
     let page = fleet.scratch().file("page.http", "HTTP/1.0 503 no\r\n\r\n");
     let marker = format!("second\n      - errorfile 503 {}", page.display());
     let second = in_waves(&fleet.spec(&marker), 4);

@@ -74,8 +74,8 @@ fn wait_leaderless(fleet: &Fleet, number: usize) {
     wait_for("the node declines to lead", PATIENCE, || {
         let status = fleet.status_of(number)?;
         let mut nodes = status.nodes.iter();
-        let own = nodes.find(|node| node.id == fleet.node(number).id());
-        let is_unfit = own.is_some_and(|own| own.unfit.contains(REMEDY[0]));
+        let own_status = nodes.find(|node| node.id == fleet.node(number).id());
+        let is_unfit = own_status.is_some_and(|own| own.unfit.contains(REMEDY[0]));
         let leader = status.leadership.clone().unwrap_or_default().leader;
         (is_unfit && leader.is_empty())
             .then_some(())

@@ -1,4 +1,4 @@
-//! Writes: through any agent, with history, and refused without a trace when they are wrong.
+//! Spec writes: forwarding through any agent, history, plans, partial edits, and rejected writes that leave no trace.
 
 use hafleet_api::v1;
 use hafleet_tests::Fleet;
@@ -14,18 +14,18 @@ fn revisions(fleet: &Fleet) -> Vec<v1::RevisionInfo> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_write_through_a_follower_reaches_every_node() {
+fn write_through_a_follower_reaches_every_node() {
     let fleet = Fleet::builder().start();
     let (leader, follower) = (fleet.leader(), fleet.follower());
     let spec = fleet.spec("first");
     fleet.apply_everywhere(follower, &spec);
     for number in fleet.numbers() {
         fleet.assert_serves(number, "first");
-        let held = fleet
+        let stored = fleet
             .client_of(number)
             .run(&["spec", "get", "--output", "json"])
             .expect_code(0);
-        assert_eq!(held.json::<v1::GetSpecResponse>().spec, spec);
+        assert_eq!(stored.json::<v1::GetSpecResponse>().spec, spec);
     }
     assert_eq!(fleet.leader(), leader, "a write does not change the leader");
     let author = &revisions(&fleet)[0].author;
@@ -37,21 +37,21 @@ fn a_write_through_a_follower_reaches_every_node() {
 
 #[test]
 #[ignore = "needs root"]
-fn the_same_spec_again_makes_no_revision() {
+fn identical_spec_creates_no_revision() {
     let (fleet, revision) = Fleet::serving();
-    let again = fleet
+    let repeated = fleet
         .client()
         .apply(&fleet.spec("first"), &[])
         .expect_code(0);
-    let response: v1::WriteSpecResponse = again.json();
-    assert!(response.unchanged, "{again}");
+    let response: v1::WriteSpecResponse = repeated.json();
+    assert!(response.unchanged, "{repeated}");
     assert_eq!(response.revision.map(|info| info.revision), Some(revision));
     assert_eq!(revisions(&fleet).len(), 1);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn history_shows_who_and_why_and_can_be_returned_to() {
+fn history_records_author_and_comment_and_allows_rollback() {
     let (fleet, first) = Fleet::serving();
     let client = fleet.client();
     let second = written(&client.apply(
@@ -94,7 +94,7 @@ fn history_shows_who_and_why_and_can_be_returned_to() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_plan_says_what_each_node_would_do_and_does_nothing() {
+fn plan_reports_each_nodes_action_without_applying() {
     let (fleet, revision) = Fleet::serving();
     let plan = |spec: &str| {
         let file = fleet.scratch().file("plan.yaml", spec);
@@ -111,32 +111,32 @@ fn a_plan_says_what_each_node_would_do_and_does_nothing() {
             .map(|node| (node.node_id.clone(), node.change.clone()))
             .collect::<Vec<_>>()
     };
-    let all = |change: &str| ["n1", "n2", "n3"].map(|id| (id.to_owned(), change.to_owned()));
+    let on_all_nodes = |change: &str| ["n1", "n2", "n3"].map(|id| (id.to_owned(), change.to_owned()));
 
     let same = plan(&fleet.spec("first"));
     assert_eq!(
         (same.base_revision.as_str(), same.diff.as_str()),
         (revision.as_str(), "")
     );
-    assert_eq!(changes(&same), all("nothing"));
+    assert_eq!(changes(&same), on_all_nodes("nothing"));
 
     let other = plan(&fleet.spec("second"));
     assert!(other.diff.contains("x-marker second"), "{other:?}");
-    assert_eq!(changes(&other), all("reload"), "{other:?}");
+    assert_eq!(changes(&other), on_all_nodes("reload"), "{other:?}");
     assert_eq!(revisions(&fleet).len(), 1);
     fleet.assert_serves(1, "first");
 }
 
 #[test]
 #[ignore = "needs root"]
-fn of_many_writes_that_expect_the_same_revision_one_wins() {
+fn one_of_many_conditional_writes_wins() {
     let (fleet, first) = Fleet::serving();
     let write = &|number: usize| {
         let spec = fleet.spec(&format!("writer-{number}"));
-        let via = fleet.client_of(1 + number % 3);
-        via.apply(&spec, &["--expect", &first])
+        let client = fleet.client_of(1 + number % 3);
+        client.apply(&spec, &["--expect", &first])
     };
-    let all: Vec<_> = std::thread::scope(|scope| {
+    let results: Vec<_> = std::thread::scope(|scope| {
         let writers: Vec<_> = (0..9)
             .map(|number| scope.spawn(move || write(number)))
             .collect();
@@ -145,27 +145,27 @@ fn of_many_writes_that_expect_the_same_revision_one_wins() {
             .filter_map(|writer| writer.join().ok())
             .collect()
     });
-    let ended = |code| {
-        all.iter()
+    let count_with_code = |code| {
+        results.iter()
             .filter(move |finished| finished.code == Some(code))
             .count()
     };
-    for finished in &all {
+    for finished in &results {
         assert!(matches!(finished.code, Some(0 | 3)), "{finished}");
     }
-    assert_eq!((ended(0), ended(3)), (1, 8));
+    assert_eq!((count_with_code(0), count_with_code(3)), (1, 8));
     assert_eq!(revisions(&fleet).len(), 2);
     fleet.wait_converged(&fleet.current(1));
 }
 
 #[test]
 #[ignore = "needs root"]
-fn refused_writes_change_nothing() {
+fn rejected_writes_change_nothing() {
     let (fleet, first) = Fleet::serving();
     let client = fleet.client();
     let second = written(&client.apply(&fleet.spec("second"), &["--expect", &first]));
     fleet.wait_converged(&second);
-    let pids: Vec<_> = fleet
+    let processes: Vec<_> = fleet
         .numbers()
         .iter()
         .map(|number| fleet.node(*number).haproxy())
@@ -196,23 +196,23 @@ fn refused_writes_change_nothing() {
     let missing = fleet
         .spec("third")
         .replace("default_backend: app", "default_backend: application");
-    let refused = client.apply(&missing, &[]).expect_code(2);
-    refused.expect_complaint(&["spec.yaml:", "frontends[0].default_backend", "application"]);
+    let rejected = client.apply(&missing, &[]).expect_code(2);
+    rejected.expect_complaint(&["spec.yaml:", "frontends[0].default_backend", "application"]);
     let unknown = fleet
         .spec("third")
         .replace("default_backend", "defaultbackend");
-    let refused = client.apply(&unknown, &[]).expect_code(2);
-    refused.expect_complaint(&[
+    let rejected = client.apply(&unknown, &[]).expect_code(2);
+    rejected.expect_complaint(&[
         "spec.yaml:6:",
         "defaultbackend",
         "Did you mean",
         "default_backend",
     ]);
-    let rejected = fleet
+    let misspelled = fleet
         .spec("third")
         .replace("set-header x-marker", "set-heather x-marker");
-    let refused = client.apply(&rejected, &[]).expect_code(2);
-    refused.expect_complaint(&["spec.yaml:8:", "frontends[0].raw[0]", "set-heather"]);
+    let rejected = client.apply(&misspelled, &[]).expect_code(2);
+    rejected.expect_complaint(&["spec.yaml:8:", "frontends[0].raw[0]", "set-heather"]);
 
     fleet.authority().person("eve", "viewer");
     let viewer = fleet.client_as("eve", &[1, 2, 3]);
@@ -221,12 +221,12 @@ fn refused_writes_change_nothing() {
         .apply(&fleet.spec("third"), &[])
         .expect_refusal(3, &["eve", "admin"]);
 
-    let all = revisions(&fleet);
+    let history = revisions(&fleet);
     assert_eq!(
-        all.iter().map(|info| &info.revision).collect::<Vec<_>>(),
+        history.iter().map(|info| &info.revision).collect::<Vec<_>>(),
         [&second, &first]
     );
-    for (number, process) in fleet.numbers().into_iter().zip(pids) {
+    for (number, process) in fleet.numbers().into_iter().zip(processes) {
         fleet.assert_serves(number, "second");
         assert_eq!(
             fleet.node(number).haproxy(),
@@ -238,7 +238,7 @@ fn refused_writes_change_nothing() {
 
 #[test]
 #[ignore = "needs root"]
-fn parts_of_a_spec_are_changed_by_many_at_once() {
+fn concurrent_partial_edits_are_all_applied() {
     let fleet = Fleet::builder().start();
     let client = fleet.client();
     let backend = |name: &str| {
@@ -269,22 +269,22 @@ fn parts_of_a_spec_are_changed_by_many_at_once() {
             });
         }
     });
-    let again = client.run(&["server", "add", "a/n2", "10.9.9.2:80", "--wait", "30s"]);
-    assert!(again.expect_code(0).stdout.contains("nothing was written"));
+    let repeated = client.run(&["server", "add", "a/n2", "10.9.9.2:80", "--wait", "30s"]);
+    assert!(repeated.expect_code(0).stdout.contains("nothing was written"));
     let text = client.run(&["spec", "get"]).expect_code(0).stdout;
     assert_eq!(text.matches("name: n").count(), 20, "{text}");
     assert!(text.starts_with("# Ours.") && text.matches("# stays").count() == 2);
     let servers = client.run(&["servers", "a"]).expect_code(0);
     assert!(servers.stdout.contains("a/n20"), "{servers}");
-    let other = client.run(&["server", "add", "a/n2", "10.9.9.3:80"]);
-    assert!(other.stderr.contains("is there already"), "{other}");
-    let again = client.run(&["backend", "add", "a", "balance=roundrobin"]);
-    assert!(again.expect_code(0).stdout.contains("nothing was written"));
+    let conflicting = client.run(&["server", "add", "a/n2", "10.9.9.3:80"]);
+    assert!(conflicting.stderr.contains("is there already"), "{conflicting}");
+    let repeated = client.run(&["backend", "add", "a", "balance=roundrobin"]);
+    assert!(repeated.expect_code(0).stdout.contains("nothing was written"));
     client
         .run(&["backend", "add", "a", "balance=leastconn"])
         .expect_refusal(2, &["`balance` is roundrobin", "hafleet backend set"]);
-    let bad = client.run(&["server", "set", "a/n2", "port=0"]);
-    assert!(bad.code == Some(2) && bad.stderr.contains("port"), "{bad}");
+    let invalid = client.run(&["server", "set", "a/n2", "port=0"]);
+    assert!(invalid.code == Some(2) && invalid.stderr.contains("port"), "{invalid}");
     client.run(&["server", "remove", "a/n2"]).expect_code(0);
     let text = client.run(&["spec", "get"]).expect_code(0).stdout;
     assert!(!text.contains("name: n2,"), "{text}");
@@ -292,48 +292,48 @@ fn parts_of_a_spec_are_changed_by_many_at_once() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_spec_by_which_a_request_goes_astray_is_refused() {
+fn spec_that_fails_a_routing_test_is_rejected() {
     let fleet = Fleet::builder().start();
     let client = fleet.client();
-    let tested = |marker: &str, backend: &str| {
+    let with_test = |marker: &str, backend: &str| {
         let spec = fleet.spec(marker);
         format!("{spec}tests: [{{url: 'http://a.test:8080/', backend: {backend}}}]\n")
     };
-    let routed = |host: &str| {
+    let with_route = |host: &str| {
         let route = format!("    routes: [{{host: {host}, backend: other}}]\n    default_backend:");
-        let spec = tested("first", "app").replace("    default_backend:", &route);
+        let spec = with_test("first", "app").replace("    default_backend:", &route);
         spec.replace("\nbackends:\n", "\nbackends:\n  - {name: other}\n")
     };
-    fleet.apply_everywhere(1, &routed("b.test"));
-    // Though it takes no reload, and HAProxy is sure to accept it.
-    let refused = client.apply(&routed("a.test"), &[]);
-    refused.expect_refusal(2, &["wanted backend app, found backend other"]);
-    fleet.apply_everywhere(1, &tested("first", "app"));
+    fleet.apply_everywhere(1, &with_route("b.test"));
+    // Routing tests run even if the change needs no reload, and HAProxy is certain to accept it.
+    let rejected = client.apply(&with_route("a.test"), &[]);
+    rejected.expect_refusal(2, &["wanted backend app, found backend other"]);
+    fleet.apply_everywhere(1, &with_test("first", "app"));
 
-    let found = "wanted backend other, found backend app, by frontends[0].default_backend";
-    // Though nothing changes but the tests.
-    let refused = client.apply(&tested("first", "other"), &[]);
-    refused.expect_refusal(2, &[found]);
-    let astray = tested("second", "other");
-    let refused = client.apply(&astray, &[]);
-    refused.expect_refusal(2, &["tests[0]", found, "--without-tests"]);
+    let mismatch = "wanted backend other, found backend app, by frontends[0].default_backend";
+    // They also run if only the tests change.
+    let rejected = client.apply(&with_test("first", "other"), &[]);
+    rejected.expect_refusal(2, &[mismatch]);
+    let misrouted = with_test("second", "other");
+    let rejected = client.apply(&misrouted, &[]);
+    rejected.expect_refusal(2, &["tests[0]", mismatch, "--without-tests"]);
     fleet.assert_serves(1, "first");
-    let passed = client.apply(&astray, &["--without-tests", "--wait", "30s"]);
+    let passed = client.apply(&misrouted, &["--without-tests", "--wait", "30s"]);
     passed.expect_code(0);
 
-    // Tests are for what chooses backends, and not for servers.
+    // Server edits skip routing tests, because servers do not affect the choice of backend.
     let add = ["server", "add", "app/more", "192.0.2.1:80", "--yes"];
     client.run(&add).expect_code(0);
     let change = ["backend", "set", "app", "balance=leastconn", "--yes"];
     client
         .run(&change)
-        .expect_refusal(2, &[found, "--without-tests"]);
+        .expect_refusal(2, &[mismatch, "--without-tests"]);
     let change = [&change[..], &["--without-tests"]].concat();
     client.run(&change).expect_code(0);
 
     fleet.authority().person("eve", "viewer");
-    let ask = ["route", "http://a.test:8080/x", "--output", "json"];
-    let answer = fleet.client_as("eve", &[1]).run(&ask).expect_code(0);
-    let route: v1::GetRouteResponse = answer.json();
+    let route_args = ["route", "http://a.test:8080/x", "--output", "json"];
+    let result = fleet.client_as("eve", &[1]).run(&route_args).expect_code(0);
+    let route: v1::GetRouteResponse = result.json();
     assert_eq!((route.backend.as_str(), route.served), ("app", true));
 }

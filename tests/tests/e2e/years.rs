@@ -1,5 +1,5 @@
-//! A fleet that was set up as the book says, under the delivered unit, and that nobody touches for years. The wall clock of all machines
-//! and of the name server is moved; timers go on.
+//! A fleet that is set up as the manual describes, runs under the packaged unit, and is then left unattended for years.
+//! The tests move the wall clock of all machines and of the name server; monotonic timers are unaffected.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,35 +14,35 @@ use hafleet_tests::{clock, is_long, wait_for};
 use jiff::Timestamp;
 
 const DAY: i64 = 86_400;
-/// How long a fleet may take for what it does by itself.
+/// The time that a fleet may take to recover automatically.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// The machines' name for the file with their clock.
+/// The path, on the machines, of the file that sets their clock.
 const CLOCK: &str = "/srv/clock";
-/// The machine that comes each day, and dies.
+/// The machine that joins and dies on each simulated day.
 const NEWCOMER: u8 = 4;
 
-/// Those of a fleet, the day on which it is, and the name server with its names.
+/// A fleet's machines and name server, with a simulated date.
 struct Years {
     machines: Vec<Existing>,
     knot: Knot,
     site: Site,
     clock: PathBuf,
-    /// The name server's, which never goes back: knotd would wait for the time that it had before.
+    /// The name server's clock file. This clock never moves backwards, because knotd would wait until it had caught up.
     knot_clock: PathBuf,
-    /// The first day, from the machine's time on, in seconds.
+    /// The offset of day 0 from the real time, in seconds.
     begun: i64,
     day: i64,
 }
 
 impl Years {
-    /// No machines as yet, on a day that was or will be.
-    fn at(site: Site, begun: Timestamp) -> Self {
+    /// Creates a site with a name server and no machines, where day 0 is `start`.
+    fn at(site: Site, start: Timestamp) -> Self {
         let clock = site.shared().join("clock");
         fs::write(site.shared().join("dns.key"), SECRET).expect("a file");
-        let begun = begun.as_second() - Timestamp::now().as_second();
-        clock::write(&clock, begun);
+        let start_offset = start.as_second() - Timestamp::now().as_second();
+        clock::write(&clock, start_offset);
         let knot_clock = site.shared().join("knot-clock");
-        let environment = clock::showing(&knot_clock, begun);
+        let environment = clock::showing(&knot_clock, start_offset);
         let knot = site.outside.run(|| Knot::start_at(OUTSIDE, environment));
         Self {
             machines: Vec::new(),
@@ -50,33 +50,33 @@ impl Years {
             site,
             clock,
             knot_clock,
-            begun,
+            begun: start_offset,
             day: 0,
         }
     }
 
-    /// Three machines, as the book sets them up, of which the first was made at `begun`. None where no systemd can be booted here.
-    fn begin(begun: Timestamp) -> Option<Self> {
-        let mut years = Self::at(Site::new(), begun);
-        let first = years.machine(1)?;
-        years
+    /// Sets up three machines as the manual describes, starting at `start`. Returns `None` if systemd cannot boot here.
+    fn begin(start: Timestamp) -> Option<Self> {
+        let mut fleet = Self::at(Site::new(), start);
+        let first = fleet.machine(1)?;
+        fleet
             .run(&first, "hafleet init --fleet shop")
             .expect_code(0);
-        // As `hafleet init` asks.
-        years
+        // Move the root CA away, as `hafleet init` instructs.
+        fleet
             .run(&first, "mv /etc/hafleet/authority /root/safe")
             .expect_code(0);
-        years.machines.push(first);
+        fleet.machines.push(first);
         for number in [2, 3] {
-            years.add(number)?;
+            fleet.add(number)?;
         }
-        years.apply();
-        years.wait_well();
-        Some(years)
+        fleet.apply();
+        fleet.wait_well();
+        Some(fleet)
     }
 
-    /// The fleet that 596981f left: made by `hafleet init` and `node token`, with certificates for 30 days but for the first node's, and
-    /// its authority in `/srv/authority`.
+    /// Restores the fleet that release 596981f created with `hafleet init` and `node token`. All certificates but the
+    /// first node's are valid for 30 days, and the root CA is in `/srv/authority`.
     fn released() -> Option<Self> {
         let site = Site::new();
         let shared = site.shared();
@@ -88,18 +88,18 @@ impl Years {
             .arg(&shared)
             .status();
         assert!(unpacked.expect("tar starts").success());
-        let made = fs::read_to_string(shared.join("made")).expect("the day on which it was made");
-        let mut years = Self::at(site, made.trim().parse().expect("a time"));
+        let created_at = fs::read_to_string(shared.join("made")).expect("the day on which it was made");
+        let mut fleet = Self::at(site, created_at.trim().parse().expect("a time"));
         for number in 1..=3 {
-            let machine = years.machine(number)?;
+            let machine = fleet.machine(number)?;
             let files = format!("/srv/lb{number}/.");
-            // The administrator has an identity on all of them.
+            // Give the admin an identity on every machine.
             let copied = machine.run("cp", &["-a", "/srv/lb1/root", &files, "/"]);
             copied.expect_code(0);
             machine.systemd.order(&["start", UNIT]);
-            years.machines.push(machine);
+            fleet.machines.push(machine);
         }
-        Some(years)
+        Some(fleet)
     }
 
     fn machine(&self, number: u8) -> Option<Existing> {
@@ -111,14 +111,14 @@ impl Years {
         self.site.new_machine(number, &environment)
     }
 
-    /// A new machine, which has joined.
+    /// Boots a new machine and joins it to the fleet.
     fn add(&mut self, number: u8) -> Option<()> {
         let machine = self.machine(number)?;
         self.join(machine);
         Some(())
     }
 
-    /// Has `machine` join, by a token of the last one that has.
+    /// Joins `machine` with a token from the machine that joined last.
     fn join(&mut self, machine: Existing) {
         let host = self.machines.last().expect("a fleet has a machine");
         let token = self.hafleet(host, &format!("node token {}", machine.name));
@@ -133,62 +133,64 @@ impl Years {
         self.machines.push(machine);
     }
 
-    /// Runs `line` as root on `machine`, by its clock.
+    /// Runs `line` as root on `machine`, with the simulated clock.
     fn run(&self, machine: &Existing, line: &str) -> Said {
         let clock = clock::following(Path::new(CLOCK)).into_iter();
         let clock = clock.map(|(name, value)| format!("{name}={value}"));
-        let words: Vec<_> = clock
+        let args: Vec<_> = clock
             .chain(["HOME=/root", "USER=root", "sh", "-c"].map(str::to_owned))
             .chain([format!("cd /root && {line}")])
             .collect();
-        let words: Vec<_> = words.iter().map(String::as_str).collect();
-        machine.run("env", &words)
+        let args: Vec<_> = args.iter().map(String::as_str).collect();
+        machine.run("env", &args)
     }
 
-    /// What `hafleet` says to root on `machine`, who makes himself an administrator first where he is none, as he is told.
-    fn hafleet(&self, machine: &Existing, words: &str) -> Said {
-        let said = self.run(machine, &format!("hafleet {words}"));
-        let mut lines = said.text.lines().map(str::trim);
-        let Some(told) = lines.find(|line| line.starts_with("hafleet pki issue")) else {
-            return said;
+    /// Runs `hafleet` as root on `machine`. If the output suggests issuing an admin certificate first, does so and
+    /// retries.
+    fn hafleet(&self, machine: &Existing, args: &str) -> Said {
+        let output = self.run(machine, &format!("hafleet {args}"));
+        let mut lines = output.text.lines().map(str::trim);
+        let Some(suggested) = lines.find(|line| line.starts_with("hafleet pki issue")) else {
+            return output;
         };
-        self.run(machine, told).expect_code(0);
-        self.run(machine, &format!("hafleet {words}"))
+        self.run(machine, suggested).expect_code(0);
+        self.run(machine, &format!("hafleet {args}"))
     }
 
-    /// Moves the clock, and has agents look at their certificates, as they do each minute.
+    /// Sets the clock to `day`, and triggers the certificate check that agents otherwise run every minute.
     fn go_to(&mut self, day: i64) {
         self.day = day;
         let seconds = self.begun + day * DAY;
         clock::write(&self.clock, seconds);
         clock::write(&self.knot_clock, seconds);
         for machine in &self.machines {
-            let look = machine.run("touch", &["/var/lib/hafleet/identity/looked-at"]);
-            look.expect_code(0);
+            let touched = machine.run("touch", &["/var/lib/hafleet/identity/looked-at"]);
+            touched.expect_code(0);
         }
     }
 
-    /// Waits until the first line of `status` has `words` on every machine, and the fleet's name leads to all of them.
+    /// Waits until the first line of `status` contains `summary` on every machine, and the fleet's DNS name resolves to
+    /// all of them.
     #[track_caller]
-    fn wait(&self, words: &str) {
+    fn wait(&self, summary: &str) {
         let mut addresses: Vec<_> = self
             .machines
             .iter()
-            .map(|one| one.address.to_string())
+            .map(|machine| machine.address.to_string())
             .collect();
         addresses.sort();
         for machine in &self.machines {
             wait_for("status and DNS are as expected", PATIENCE, || {
-                let said = self.hafleet(machine, "status");
+                let output = self.hafleet(machine, "status");
                 let published = self.knot.addresses("www.example.com.");
-                let is_so = said
+                let has_summary = output
                     .text
                     .lines()
                     .next()
-                    .is_some_and(|line| line.contains(words));
-                match is_so && published == addresses {
+                    .is_some_and(|line| line.contains(summary));
+                match has_summary && published == addresses {
                     true => Ok(()),
-                    false => Err(format!("day {}: {published:?}\n{}", self.day, said.text)),
+                    false => Err(format!("day {}: {published:?}\n{}", self.day, output.text)),
                 }
             });
         }
@@ -213,22 +215,22 @@ impl Years {
             .expect_code(0);
     }
 
-    /// All that a fleet has to do on any day: it takes a spec, a person, and a new node, which dies and leaves.
+    /// Asserts that the fleet accepts a spec, a new user and a new node, and can remove that node after it dies.
     fn assert_works(&mut self) {
         self.wait_well();
-        // Open connections say nothing: an agent that starts again has none.
+        // Open connections would hide expired certificates, so a restart forces new handshakes.
         let restarted = self.machines.last().expect("a fleet has a machine");
         restarted.systemd.order(&["restart", UNIT]);
         self.wait_well();
         self.apply();
-        let (first, person) = (&self.machines[0], format!("p{}", self.day));
-        let issue = format!("pki issue --person {person} --out {person}");
+        let (first, user) = (&self.machines[0], format!("p{}", self.day));
+        let issue = format!("pki issue --person {user} --out {user}");
         self.hafleet(first, &issue).expect_code(0);
-        let ask = format!(
-            "hafleet --identity {person} --endpoint {} nodes",
+        let list_nodes = format!(
+            "hafleet --identity {user} --endpoint {} nodes",
             restarted.name
         );
-        self.run(first, &ask).expect_code(0);
+        self.run(first, &list_nodes).expect_code(0);
 
         self.add(NEWCOMER).expect("systemd boots again");
         self.wait_well();
@@ -264,129 +266,129 @@ impl Drop for Years {
 
 #[test]
 #[ignore = "needs root"]
-fn a_fleet_that_nobody_touches_goes_on() {
-    let Some(mut years) = Years::begin(Timestamp::now()) else {
+fn unattended_fleet_keeps_working() {
+    let Some(mut fleet) = Years::begin(Timestamp::now()) else {
         return;
     };
-    // The fleet of the next test goes on to day 500.
-    years.live_through(&[0, 21, 45]);
+    // The next test covers the time up to day 500.
+    fleet.live_through(&[0, 21, 45]);
     if is_long() {
-        years.live_through(&[67, 91, 120, 364, 366, 730, 3_650]);
+        fleet.live_through(&[67, 91, 120, 364, 366, 730, 3_650]);
     }
 }
 
-/// Also without the machine on which the fleet was made.
+/// This also works without the machine on which the fleet was created.
 #[test]
 #[ignore = "needs root"]
-fn a_machine_that_was_off_for_a_year_comes_back_by_itself() {
-    let Some(mut years) = Years::begin(Timestamp::now()) else {
+fn node_rejoins_automatically_after_a_year_offline() {
+    let Some(mut fleet) = Years::begin(Timestamp::now()) else {
         return;
     };
-    years.go_to(5);
-    drop(years.machines.remove(0));
-    years
-        .hafleet(&years.machines[0], "node remove lb1")
+    fleet.go_to(5);
+    drop(fleet.machines.remove(0));
+    fleet
+        .hafleet(&fleet.machines[0], "node remove lb1")
         .expect_code(0);
-    years.add(5).expect("systemd boots again");
-    years.wait_well();
+    fleet.add(5).expect("systemd boots again");
+    fleet.wait_well();
 
-    years.go_to(10);
-    let off = years.machines.remove(1);
-    off.systemd.order(&["stop", UNIT]);
-    // What an agent has started serves on without it.
-    off.run("pkill", &["-x", "haproxy"]).expect_code(0);
+    fleet.go_to(10);
+    let offline = fleet.machines.remove(1);
+    offline.systemd.order(&["stop", UNIT]);
+    // HAProxy keeps running after its agent has stopped.
+    offline.run("pkill", &["-x", "haproxy"]).expect_code(0);
     for day in [30, 91, 366, 500] {
-        years.go_to(day);
-        years.wait("1 problem");
+        fleet.go_to(day);
+        fleet.wait("1 problem");
     }
-    // Many machines begin in the past, until a time server has answered.
-    clock::write(&years.clock, -2_500 * DAY);
-    off.systemd.order(&["start", UNIT]);
+    // Many machines boot with a clock in the past, until a time server responds.
+    clock::write(&fleet.clock, -2_500 * DAY);
+    offline.systemd.order(&["start", UNIT]);
     wait_for("the agent waits for a valid clock", PATIENCE, || {
-        let said = off.systemd.property(UNIT, "StatusText");
-        let waits = said.contains("is not valid before");
-        waits.then_some(()).ok_or(said)
+        let status_text = offline.systemd.property(UNIT, "StatusText");
+        let is_waiting = status_text.contains("is not valid before");
+        is_waiting.then_some(()).ok_or(status_text)
     });
-    years.machines.push(off);
-    years.go_to(500);
-    years.assert_works();
+    fleet.machines.push(offline);
+    fleet.go_to(500);
+    fleet.assert_works();
 }
 
 #[test]
 #[ignore = "needs root"]
-fn who_was_removed_comes_back_for_a_month_and_then_by_a_token() {
-    let Some(mut years) = Years::begin(Timestamp::now()) else {
+fn removed_node_needs_a_token_to_rejoin_after_a_month() {
+    let Some(mut fleet) = Years::begin(Timestamp::now()) else {
         return;
     };
-    for (days, comes_back) in [(20, true), (40, false)] {
-        let removed = years.machines.pop().expect("a fleet has a machine");
+    for (days, rejoins) in [(20, true), (40, false)] {
+        let removed = fleet.machines.pop().expect("a fleet has a machine");
         removed.systemd.order(&["stop", UNIT]);
         let remove = format!("node remove {}", removed.name);
-        years.hafleet(&years.machines[0], &remove).expect_code(0);
-        years.go_to(years.day + days);
-        years.wait_well();
+        fleet.hafleet(&fleet.machines[0], &remove).expect_code(0);
+        fleet.go_to(fleet.day + days);
+        fleet.wait_well();
         removed.systemd.order(&["start", UNIT]);
-        if comes_back {
-            years.machines.push(removed);
+        if rejoins {
+            fleet.machines.push(removed);
         } else {
             wait_for("status explains how to rejoin", PATIENCE, || {
-                let said = years.hafleet(&removed, "status").text;
-                let is_told = said.contains("hafleet init --join");
-                is_told.then_some(()).ok_or(said)
+                let output = fleet.hafleet(&removed, "status").text;
+                let has_hint = output.contains("hafleet init --join");
+                has_hint.then_some(()).ok_or(output)
             });
-            years.join(removed);
+            fleet.join(removed);
         }
-        years.wait_well();
+        fleet.wait_well();
     }
 }
 
 #[test]
 #[ignore = "needs root"]
-fn clocks_of_thirty_two_bits_may_end() {
+fn survives_the_year_2038() {
     if !is_long() {
         eprintln!("skipped: only `make test-long` runs past the year 2037");
         return;
     }
-    let begun = "2037-12-01T00:00:00Z".parse().expect("a time");
-    let Some(mut years) = Years::begin(begun) else {
+    let start = "2037-12-01T00:00:00Z".parse().expect("a time");
+    let Some(mut fleet) = Years::begin(start) else {
         return;
     };
-    years.live_through(&[0, 21, 45, 67]);
+    fleet.live_through(&[0, 21, 45, 67]);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_fleet_of_an_earlier_release_gets_an_issuer() {
-    let Some(mut years) = Years::released() else {
+fn fleet_of_an_earlier_release_gets_an_intermediate_ca() {
+    let Some(mut fleet) = Years::released() else {
         return;
     };
-    let issuer = "hafleet pki issuer --authority /srv/authority";
-    years.apply();
-    years.wait("all is well");
-    let said = years.hafleet(&years.machines[0], "status");
-    said.expect(&["Nodes do not renew their certificates"]);
-    years.run(&years.machines[0], issuer).expect_code(0);
-    years.go_to(25);
-    years.assert_works();
+    let create_intermediate = "hafleet pki issuer --authority /srv/authority";
+    fleet.apply();
+    fleet.wait("all is well");
+    let output = fleet.hafleet(&fleet.machines[0], "status");
+    output.expect(&["Nodes do not renew their certificates"]);
+    fleet.run(&fleet.machines[0], create_intermediate).expect_code(0);
+    fleet.go_to(25);
+    fleet.assert_works();
 }
 
-/// When all but the first node are out, and that has no majority any more.
+/// The certificates of all nodes but the first have expired, so the fleet has lost its quorum.
 #[test]
 #[ignore = "needs root"]
-fn an_issuer_that_comes_too_late_brings_the_fleet_back() {
-    let Some(mut years) = Years::released() else {
+fn intermediate_ca_recovers_a_fleet_with_expired_certificates() {
+    let Some(mut fleet) = Years::released() else {
         return;
     };
-    years.apply();
-    years.wait_well();
-    years.go_to(100);
-    for machine in &years.machines {
+    fleet.apply();
+    fleet.wait_well();
+    fleet.go_to(100);
+    for machine in &fleet.machines {
         machine.systemd.order(&["restart", UNIT]);
     }
-    for machine in &years.machines {
-        years
+    for machine in &fleet.machines {
+        fleet
             .run(machine, "hafleet pki issuer --authority /srv/authority")
             .expect_code(0);
     }
-    years.assert_works();
+    fleet.assert_works();
 }

@@ -1,4 +1,4 @@
-//! Which instances are asked for, and with whose credentials.
+//! Selection of instances and regions, and the AWS credential chain.
 
 use std::io::{Read as _, Write as _};
 use std::net::SocketAddr;
@@ -8,9 +8,9 @@ use hafleet_tests::aws::{Fault, KEY, REGION};
 
 use super::{Desk, WEB, listen};
 
-/// An update that is told no key by the environment.
-fn keyless(desk: &Desk, arguments: &[&str]) -> Command {
-    let mut command = desk.command(arguments);
+/// Returns an update command with no AWS credentials in its environment.
+fn keyless(fixture: &Desk, arguments: &[&str]) -> Command {
+    let mut command = fixture.command(arguments);
     for name in ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"] {
         command.env_remove(name);
     }
@@ -18,14 +18,14 @@ fn keyless(desk: &Desk, arguments: &[&str]) -> Command {
 }
 
 #[test]
-fn groups_regions_keys_and_formats_are_as_asked_for() {
-    let desk = Desk::new();
-    let (web, api) = (desk.cloud.add_group("web"), desk.cloud.add_group("api"));
-    desk.cloud.add(&web, &[]);
-    desk.cloud.add(&api, &[]);
-    let there = desk.cloud.add_group_in("us-east-1", "web");
-    desk.cloud.add_in("us-east-1", &there, &[]);
-    desk.write_template(&[
+fn honours_group_region_key_and_format_options() {
+    let fixture = Desk::new();
+    let (web, api) = (fixture.cloud.add_group("web"), fixture.cloud.add_group("api"));
+    fixture.cloud.add(&web, &[]);
+    fixture.cloud.add(&api, &[]);
+    let remote_group = fixture.cloud.add_group_in("us-east-1", "web");
+    fixture.cloud.add_in("us-east-1", &remote_group, &[]);
+    fixture.write_template(&[
         "http-response set-header web '{{ groups.web | length }}'",
         "http-response set-header zones '{{ instances | map(attribute=\"zone\") | join(\",\") }}'",
     ]);
@@ -43,83 +43,84 @@ fn groups_regions_keys_and_formats_are_as_asked_for() {
         "--format",
         "json",
     ];
-    let mut command = keyless(&desk, &arguments);
+    let mut command = keyless(&fixture, &arguments);
     command.env_remove("AWS_REGION");
-    let done = desk.run(command).expect_code(0);
-    assert!(done.stderr.contains("can be read by everyone"), "{done}");
-    let outcome: serde_json::Value = done.json();
+    let result = fixture.run(command).expect_code(0);
+    assert!(result.stderr.contains("can be read by everyone"), "{result}");
+    let outcome: serde_json::Value = result.json();
     assert_eq!(outcome["instances"], 3);
     assert_eq!(outcome["groups"]["web"], 2);
     assert_eq!(outcome["groups"][&api], 1);
     assert_eq!(outcome["changed"], true);
     assert_eq!(outcome["process"], "started");
-    assert_eq!(outcome["pid"], desk.pid().unwrap());
-    assert!(desk.config().contains("us-east-1a"));
+    assert_eq!(outcome["pid"], fixture.pid().unwrap());
+    assert!(fixture.config().contains("us-east-1a"));
 
-    desk.run(keyless(&desk, &WEB))
+    fixture.run(keyless(&fixture, &WEB))
         .expect_refusal(3, &["refuses", "nothing was changed"]);
 }
 
 #[test]
-fn all_regions_are_asked_where_none_is_named() {
-    let (desk, _, here) = Desk::with_one();
-    let group = desk.cloud.add_group_in("us-east-1", "web");
-    let there = desk.cloud.add_in("us-east-1", &group, &[]);
+fn queries_all_regions_by_default() {
+    let (fixture, _, local_instance) = Desk::with_one();
+    let group = fixture.cloud.add_group_in("us-east-1", "web");
+    let remote_instance = fixture.cloud.add_in("us-east-1", &group, &[]);
     let update = |arguments: &[&str]| {
-        let mut command = desk.command(&[&WEB, arguments].concat());
+        let mut command = fixture.command(&[&WEB, arguments].concat());
         command.env_remove("AWS_REGION");
-        desk.run(command)
+        fixture.run(command)
     };
     update(&[]).expect_code(0);
-    desk.expect_served(&[&here, &there]);
+    fixture.expect_served(&[&local_instance, &remote_instance]);
     update(&["--region", REGION]).expect_code(0);
-    desk.expect_served(&[&here]);
-    // One that the account's organization has closed is no reason to stop.
-    desk.cloud.gate().set(Fault::AsiaDenied);
-    let done = update(&[]).expect_code(0);
-    assert!(done.stderr.contains("ap-south-1"), "{done}");
-    desk.expect_served(&[&here, &there]);
-    desk.cloud.mend();
+    fixture.expect_served(&[&local_instance]);
+    // A region that the account's organization has disabled is skipped.
+    fixture.cloud.gate().set(Fault::AsiaDenied);
+    let result = update(&[]).expect_code(0);
+    assert!(result.stderr.contains("ap-south-1"), "{result}");
+    fixture.expect_served(&[&local_instance, &remote_instance]);
+    fixture.cloud.mend();
     update(&["--region", REGION]).expect_code(0);
 
-    // Without the right to ask for them there is the instance's own, and this is none.
-    desk.cloud.gate().set(Fault::RegionsDenied);
+    // Without permission to list regions, the fallback is the instance's own region, and this machine is not an
+    // instance.
+    fixture.cloud.gate().set(Fault::RegionsDenied);
     update(&[]).expect_refusal(2, &["AWS_REGION"]);
-    desk.expect_served(&[&here]);
+    fixture.expect_served(&[&local_instance]);
 }
 
 #[test]
 fn region_that_supplied_servers_is_never_skipped() {
-    let (desk, _, here) = Desk::with_one();
-    let group = desk.cloud.add_group_in("ap-south-1", "web");
-    let there = desk.cloud.add_in("ap-south-1", &group, &[]);
+    let (fixture, _, local_instance) = Desk::with_one();
+    let group = fixture.cloud.add_group_in("ap-south-1", "web");
+    let remote_instance = fixture.cloud.add_in("ap-south-1", &group, &[]);
     let metadata = format!("http://{}", metadata());
     let update = |arguments: &[&str]| {
-        let mut command = desk.command(&[&WEB, arguments].concat());
+        let mut command = fixture.command(&[&WEB, arguments].concat());
         command
             .env("AWS_EC2_METADATA_SERVICE_ENDPOINT", &metadata)
             .env_remove("AWS_EC2_METADATA_DISABLED")
             .env_remove("AWS_REGION");
-        desk.run(command)
+        fixture.run(command)
     };
     update(&[]).expect_code(0);
     for fault in [Fault::RegionsDenied, Fault::AsiaDenied] {
-        desk.cloud.gate().set(fault);
+        fixture.cloud.gate().set(fault);
         update(&[]).expect_refusal(3, &["ap-south-1", "nothing was changed", "--region"]);
-        desk.expect_served(&[&here, &there]);
+        fixture.expect_served(&[&local_instance, &remote_instance]);
     }
     // Once the operator has dropped the region, it is skipped like any other that rejects the request.
     update(&["--region", REGION]).expect_code(0);
     update(&[]).expect_code(0);
-    desk.expect_served(&[&here]);
+    fixture.expect_served(&[&local_instance]);
 }
 
-/// What an instance's metadata and a container's agent answer, to any request that ends with one of these.
+/// Starts a mock of the instance metadata and container credential endpoints, which matches requests by path suffix.
 fn metadata() -> SocketAddr {
     let key = format!(
         r#"{{"Code":"Success","Type":"AWS-HMAC","AccessKeyId":"{KEY}","SecretAccessKey":"s","Token":"t","Expiration":"2099-01-01T00:00:00Z","LastUpdated":"2026-01-01T00:00:00Z"}}"#
     );
-    let answers = [
+    let responses = [
         ("/latest/api/token", "token".to_owned()),
         ("/placement/region", REGION.to_owned()),
         ("/security-credentials/", "hafleet".to_owned()),
@@ -139,8 +140,8 @@ fn metadata() -> SocketAddr {
             }
             let request = String::from_utf8_lossy(&request).into_owned();
             let path = request.split(' ').nth(1).unwrap_or_default();
-            let answer = answers.iter().find(|(end, _)| path.ends_with(end));
-            let (status, body) = answer.map_or((404, ""), |(_, body)| (200, body.as_str()));
+            let response = responses.iter().find(|(suffix, _)| path.ends_with(suffix));
+            let (status, body) = response.map_or((404, ""), |(_, body)| (200, body.as_str()));
             let ttl = "x-aws-ec2-metadata-token-ttl-seconds: 21600";
             let length = body.len();
             let _ = write!(
@@ -153,24 +154,24 @@ fn metadata() -> SocketAddr {
 }
 
 #[test]
-fn credentials_and_region_are_found_as_all_of_awss_programs_find_them() {
-    let (desk, ..) = Desk::with_one();
+fn uses_the_standard_aws_credential_and_region_chain() {
+    let (fixture, ..) = Desk::with_one();
     let metadata = metadata();
-    let command = || keyless(&desk, &WEB);
-    let profile = desk.scratch.file(
+    let command = || keyless(&fixture, &WEB);
+    let profile = fixture.scratch.file(
         "credentials",
         &format!("[shop]\naws_access_key_id = {KEY}\naws_secret_access_key = s\n"),
     );
-    let mut of_profile = command();
-    of_profile
+    let mut with_profile = command();
+    with_profile
         .env("AWS_SHARED_CREDENTIALS_FILE", profile)
         .env("AWS_PROFILE", "shop");
-    desk.run(of_profile).expect_code(0);
+    fixture.run(with_profile).expect_code(0);
 
-    // A session of `aws login` is handed on by the aws command, in whose place is a file.
+    // An `aws login` session has to be exported by the `aws` command, for which a file stands in here.
     let key = format!(r#"{{"Version": 1, "AccessKeyId": "{KEY}", "SecretAccessKey": "s"}}"#);
-    let key = desk.scratch.file("key.json", &key);
-    let profiles = desk.scratch.file(
+    let key = fixture.scratch.file("key.json", &key);
+    let profiles = fixture.scratch.file(
         "config",
         &format!(
             "[profile person]\nlogin_session = arn:aws:iam::123456789012:user/ada\n\
@@ -183,39 +184,39 @@ fn credentials_and_region_are_found_as_all_of_awss_programs_find_them() {
         command
             .env("AWS_CONFIG_FILE", &profiles)
             .env("AWS_PROFILE", name);
-        desk.run(command)
+        fixture.run(command)
     };
     as_profile("person").expect_refusal(3, &["aws login", "export-credentials --profile"]);
     as_profile("process").expect_code(0);
 
-    let mut of_container = command();
+    let mut in_container = command();
     let uri = format!("http://{metadata}/hafleet");
-    of_container.env("AWS_CONTAINER_CREDENTIALS_FULL_URI", uri);
-    desk.run(of_container).expect_code(0);
+    in_container.env("AWS_CONTAINER_CREDENTIALS_FULL_URI", uri);
+    fixture.run(in_container).expect_code(0);
 
-    let mut of_instance = command();
+    let mut on_instance = command();
     let endpoint = format!("http://{metadata}");
-    of_instance
+    on_instance
         .env("AWS_EC2_METADATA_SERVICE_ENDPOINT", endpoint)
         .env_remove("AWS_EC2_METADATA_DISABLED")
         .env_remove("AWS_REGION");
-    // Without the right to ask for all regions there is the instance's own.
-    desk.cloud.gate().set(Fault::RegionsDenied);
-    desk.cloud.add(&desk.cloud.add_group("api"), &[]);
-    of_instance.args(["--security-group", "api"]);
-    let done = desk.run(of_instance).expect_code(0);
-    assert!(done.stderr.contains("ec2:DescribeRegions"), "{done}");
+    // Without permission to list regions, the instance's own region is used.
+    fixture.cloud.gate().set(Fault::RegionsDenied);
+    fixture.cloud.add(&fixture.cloud.add_group("api"), &[]);
+    on_instance.args(["--security-group", "api"]);
+    let result = fixture.run(on_instance).expect_code(0);
+    assert!(result.stderr.contains("ec2:DescribeRegions"), "{result}");
 }
 
 #[test]
-fn instances_in_standby_are_left_out_if_that_is_wanted() {
-    let desk = Desk::new();
-    let blue = desk.cloud.add_auto_scaling_group("blue", 2);
-    desk.cloud.set_aside("blue", &blue[0]);
-    desk.update(&["--security-group", "blue"]).expect_code(0);
-    assert_eq!(desk.cloud.gate().count("DescribeAutoScalingGroups"), 0);
-    desk.expect_served(&[&blue[0], &blue[1]]);
-    desk.update(&["--security-group", "blue", "--leave-out-standby"])
+fn standby_instances_are_excluded_on_request() {
+    let fixture = Desk::new();
+    let blue = fixture.cloud.add_auto_scaling_group("blue", 2);
+    fixture.cloud.set_aside("blue", &blue[0]);
+    fixture.update(&["--security-group", "blue"]).expect_code(0);
+    assert_eq!(fixture.cloud.gate().count("DescribeAutoScalingGroups"), 0);
+    fixture.expect_served(&[&blue[0], &blue[1]]);
+    fixture.update(&["--security-group", "blue", "--leave-out-standby"])
         .expect_code(0);
-    desk.expect_served(&[&blue[1]]);
+    fixture.expect_served(&[&blue[1]]);
 }

@@ -1,4 +1,5 @@
-//! `hafleet update`: a cloud of the test's own, a real HAProxy on a socket in the test's directory, and no fleet.
+//! `hafleet compat update`, the replacement for the cron script, against a mock EC2 and a real HAProxy on a Unix
+//! socket. No fleet is involved.
 
 mod instances;
 mod processes;
@@ -22,10 +23,11 @@ use rustix::process::Signal;
 
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// The words for the instances of the group `web`.
+/// The arguments that select the instances of the security group `web`.
 const WEB: [&str; 2] = ["--security-group", "web"];
 
-/// A directory as a user of cron has it: a template, a configuration, a pid file.
+/// A mock cloud and the files of a cron setup: a template, a haproxy.cfg and a PID file. Dropping it kills the HAProxy
+/// processes that use this configuration.
 struct Desk {
     scratch: Scratch,
     cloud: Cloud,
@@ -33,28 +35,28 @@ struct Desk {
 
 impl Desk {
     fn new() -> Self {
-        let desk = Self {
+        let fixture = Self {
             scratch: Scratch::new(),
             cloud: Cloud::start(),
         };
-        desk.scratch.directory("etc");
-        desk.write_template(&[]);
-        desk
+        fixture.scratch.directory("etc");
+        fixture.write_template(&[]);
+        fixture
     }
 
-    /// One with an instance in the group `web`; that group, and the instance.
+    /// Creates a fixture with one instance in the group `web`. Also returns the IDs of the group and the instance.
     fn with_one() -> (Self, String, String) {
-        let desk = Self::new();
-        let web = desk.cloud.add_group("web");
-        let one = desk.cloud.add(&web, &[]);
-        (desk, web, one)
+        let fixture = Self::new();
+        let web = fixture.cloud.add_group("web");
+        let instance = fixture.cloud.add(&web, &[]);
+        (fixture, web, instance)
     }
 
     fn path(&self, name: &str) -> PathBuf {
         self.scratch.path().join("etc").join(name)
     }
 
-    /// A template that answers with the instances, and has these lines too.
+    /// Writes a template whose frontend responds with the instance IDs, and also contains `lines`.
     fn write_template(&self, lines: &[&str]) {
         let template = format!(
             "\
@@ -107,11 +109,11 @@ frontend web
         self.run(self.command(arguments))
     }
 
-    /// An update that ends with `code`, and says all `words`.
+    /// Asserts that an update exits with `code` and prints all `fragments` to stderr.
     #[track_caller]
-    fn refuses(&self, arguments: &[&str], code: i32, words: &[&str]) {
-        let refused = self.update(arguments).expect_code(code);
-        refused.expect_complaint(words);
+    fn refuses(&self, arguments: &[&str], code: i32, fragments: &[&str]) {
+        let failed = self.update(arguments).expect_code(code);
+        failed.expect_complaint(fragments);
     }
 
     fn config(&self) -> String {
@@ -123,7 +125,7 @@ frontend web
         text.trim().parse().ok()
     }
 
-    /// The ids that HAProxy answers with.
+    /// Returns the instance IDs that HAProxy responds with.
     fn served(&self) -> io::Result<Vec<String>> {
         let stream = UnixStream::connect(self.path("web.sock"))?;
         stream.set_read_timeout(Some(LIMIT))?;
@@ -134,7 +136,7 @@ frontend web
         assert_eq!(self.served().unwrap(), sorted(ids));
     }
 
-    /// What is in the directory, without the runtime's own.
+    /// Returns the sorted names of the files in the configuration directory.
     fn files(&self) -> Vec<String> {
         let entries = fs::read_dir(self.path("")).unwrap().flatten();
         let mut names: Vec<_> = entries
@@ -151,17 +153,17 @@ fn sorted<'i>(ids: &[&'i str]) -> Vec<&'i str> {
     ids
 }
 
-/// A listener on a port that was free.
+/// Binds a free loopback port.
 fn listen() -> TcpListener {
     TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap()
 }
 
-/// The ids in the answer to a request.
+/// Sends a request on `stream`, and returns the instance IDs in the response.
 fn answered(mut stream: impl Read + Write) -> io::Result<Vec<String>> {
     stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    let body = answer.split_once("\r\n\r\n").unwrap_or_default().1;
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    let body = response.split_once("\r\n\r\n").unwrap_or_default().1;
     Ok(body.split_whitespace().skip(1).map(str::to_owned).collect())
 }
 
@@ -172,8 +174,8 @@ impl Drop for Desk {
         let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
         for pid in pids {
             let command = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-            let mut words = command.split(|byte| *byte == 0);
-            if words.any(|word| word == config.as_os_str().as_encoded_bytes())
+            let mut args = command.split(|byte| *byte == 0);
+            if args.any(|arg| arg == config.as_os_str().as_encoded_bytes())
                 && let Some(process) = Process::find(pid)
             {
                 process.signal(Signal::KILL);
@@ -183,77 +185,77 @@ impl Drop for Desk {
 }
 
 #[test]
-fn haproxy_follows_the_instances_and_is_left_alone_between() {
-    let (desk, web, one) = Desk::with_one();
-    let first = desk.update(&WEB).expect_code(0);
+fn reloads_haproxy_only_when_instances_change() {
+    let (fixture, web, instance) = Desk::with_one();
+    let first = fixture.update(&WEB).expect_code(0);
     assert!(first.stdout.contains("HAProxy started"), "{first}");
-    desk.expect_served(&[&one]);
+    fixture.expect_served(&[&instance]);
     let (pid, inode) = (
-        desk.pid().unwrap(),
-        fs::metadata(desk.path("haproxy.cfg")).unwrap().ino(),
+        fixture.pid().unwrap(),
+        fs::metadata(fixture.path("haproxy.cfg")).unwrap().ino(),
     );
 
-    let again = desk.update(&WEB).expect_code(0);
-    assert_eq!((again.stdout.as_str(), again.stderr.as_str()), ("", ""));
-    let metadata = fs::metadata(desk.path("haproxy.cfg")).unwrap();
-    assert_eq!((desk.pid(), metadata.ino()), (Some(pid), inode));
+    let unchanged = fixture.update(&WEB).expect_code(0);
+    assert_eq!((unchanged.stdout.as_str(), unchanged.stderr.as_str()), ("", ""));
+    let metadata = fs::metadata(fixture.path("haproxy.cfg")).unwrap();
+    assert_eq!((fixture.pid(), metadata.ino()), (Some(pid), inode));
 
-    let two = desk.cloud.add(&web, &[]);
-    let after = desk.update(&WEB).expect_code(0);
-    assert!(after.stdout.contains("HAProxy reloaded"), "{after}");
-    desk.expect_served(&[&one, &two]);
-    assert_ne!(desk.pid(), Some(pid));
+    let second_instance = fixture.cloud.add(&web, &[]);
+    let changed = fixture.update(&WEB).expect_code(0);
+    assert!(changed.stdout.contains("HAProxy reloaded"), "{changed}");
+    fixture.expect_served(&[&instance, &second_instance]);
+    assert_ne!(fixture.pid(), Some(pid));
     wait_until("the old process exits", LIMIT, || {
         Process::find(pid).is_none()
     });
     assert_eq!(
-        desk.files(),
+        fixture.files(),
         ["haproxy.cfg", "haproxy.j2", "haproxy.pid", "web.sock"]
     );
 }
 
 #[test]
-fn whatever_goes_wrong_changes_nothing() {
-    let (desk, web, one) = Desk::with_one();
-    desk.update(&WEB).expect_code(0);
-    let (before, pid) = (desk.config(), desk.pid());
+fn failed_update_changes_nothing() {
+    let (fixture, web, instance) = Desk::with_one();
+    fixture.update(&WEB).expect_code(0);
+    let (before, pid) = (fixture.config(), fixture.pid());
     let expect_unchanged = || {
-        assert_eq!((desk.config(), desk.pid()), (before.clone(), pid));
-        desk.expect_served(&[&one]);
+        assert_eq!((fixture.config(), fixture.pid()), (before.clone(), pid));
+        fixture.expect_served(&[&instance]);
     };
 
-    desk.cloud.add(&web, &[]);
-    for (fault, code, word) in [
+    fixture.cloud.add(&web, &[]);
+    for (fault, code, message) in [
         (Fault::Down, 4, "does not answer"),
         (Fault::Throttled, 4, "RequestLimitExceeded"),
         (Fault::Denied, 3, "UnauthorizedOperation"),
         (Fault::OtherPage, 1, "no whole answer"),
     ] {
-        desk.cloud.gate().set(fault);
-        desk.refuses(&WEB, code, &[word]);
+        fixture.cloud.gate().set(fault);
+        fixture.refuses(&WEB, code, &[message]);
         expect_unchanged();
     }
-    desk.cloud.gate().set(Fault::Slow);
-    desk.refuses(
+    fixture.cloud.gate().set(Fault::Slow);
+    fixture.refuses(
         &["--security-group", "web", "--timeout", "1s"],
         4,
         &["--timeout"],
     );
     expect_unchanged();
-    desk.cloud.mend();
+    fixture.cloud.mend();
 
-    let nobody = ["--security-group", "nobody"];
-    desk.refuses(&nobody, 3, &["nobody", "--allow-empty"]);
+    let empty_group = ["--security-group", "nobody"];
+    fixture.refuses(&empty_group, 3, &["nobody", "--allow-empty"]);
     expect_unchanged();
-    desk.refuses(
+    fixture.refuses(
         &["--security-group", "web", "nobody"],
         3,
         &["no running instance was found in nobody"],
     );
     expect_unchanged();
 
-    desk.write_template(&["nonsense of a line"]);
-    desk.refuses(
+    fixture.write_template(&["nonsense of a line"]);
+    fixture.refuses(
         &WEB,
         2,
         &[
@@ -263,23 +265,23 @@ fn whatever_goes_wrong_changes_nothing() {
         ],
     );
     expect_unchanged();
-    desk.write_template(&["{{ instance.id }}"]);
-    desk.refuses(&WEB, 2, &["haproxy.j2:9"]);
+    fixture.write_template(&["{{ instance.id }}"]);
+    fixture.refuses(&WEB, 2, &["haproxy.j2:9"]);
     expect_unchanged();
     assert_eq!(
-        desk.files(),
+        fixture.files(),
         ["haproxy.cfg", "haproxy.j2", "haproxy.pid", "web.sock"]
     );
 
-    desk.write_template(&[]);
-    desk.update(&[&nobody[..], &["--allow-empty"]].concat())
+    fixture.write_template(&[]);
+    fixture.update(&[&empty_group[..], &["--allow-empty"]].concat())
         .expect_code(0);
-    desk.expect_served(&[]);
+    fixture.expect_served(&[]);
 }
 
 #[test]
-fn the_command_line_and_the_template_of_the_script_work_as_they_stand() {
-    let (desk, _, one) = Desk::with_one();
+fn accepts_the_cron_scripts_arguments_and_template() {
+    let (fixture, _, instance) = Desk::with_one();
     let template = format!(
         "\
 defaults
@@ -299,27 +301,27 @@ backend servers
     server ${{ instance.id }} ${{ instance.private_dns_name }}:80
     % endfor
 ",
-        desk.path("web.sock").display()
+        fixture.path("web.sock").display()
     );
-    fs::write(desk.path("haproxy.j2"), template.replace('\n', "\r\n")).unwrap();
+    fs::write(fixture.path("haproxy.j2"), template.replace('\n', "\r\n")).unwrap();
     let update = ["--security-group", "web", "--safe-mode", "--region", REGION];
-    // It was launched just now.
-    desk.update(&[&update[..], &["--delay", "3600"]].concat())
+    // The instance has only just been launched, so `--delay` excludes it.
+    fixture.update(&[&update[..], &["--delay", "3600"]].concat())
         .expect_refusal(3, &["no running instance"]);
     wait_for("the instance is two seconds old", LIMIT, || {
-        let done = desk.update(&[&update[..], &["--delay", "2", "--sleep", "0"]].concat());
-        match done.code {
+        let result = fixture.update(&[&update[..], &["--delay", "2", "--sleep", "0"]].concat());
+        match result.code {
             Some(0) => Ok(()),
-            _ => Err(done),
+            _ => Err(result),
         }
     });
-    desk.expect_served(&[&one]);
-    let server = format!("server {one} {}:80", desk.cloud.private_ip(&one));
-    assert!(desk.config().contains(&server), "{}", desk.config());
+    fixture.expect_served(&[&instance]);
+    let server = format!("server {instance} {}:80", fixture.cloud.private_ip(&instance));
+    assert!(fixture.config().contains(&server), "{}", fixture.config());
 
-    fs::write(desk.path("haproxy.j2"), "global\n<% import os %>\n").unwrap();
-    desk.refuses(&update, 2, &["haproxy.j2:2", "Python is not run"]);
-    desk.refuses(
+    fs::write(fixture.path("haproxy.j2"), "global\n<% import os %>\n").unwrap();
+    fixture.refuses(&update, 2, &["haproxy.j2:2", "Python is not run"]);
+    fixture.refuses(
         &["--security-group", "web", "--eip", "192.0.2.1"],
         2,
         &["Elastic IPs"],
@@ -327,28 +329,28 @@ backend servers
 }
 
 #[test]
-fn at_an_interval_it_goes_on_through_faults_until_it_is_told_to_end() {
-    let (desk, web, one) = Desk::with_one();
-    desk.cloud.break_down();
-    let mut child = desk
+fn interval_mode_survives_faults_and_exits_on_sigterm() {
+    let (fixture, web, instance) = Desk::with_one();
+    fixture.cloud.break_down();
+    let mut child = fixture
         .command(&["--security-group", "web", "--interval", "200ms"])
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
-    let serves = |ids: &[&str]| {
+    let wait_served = |ids: &[&str]| {
         let ids = sorted(ids);
-        wait_for("HAProxy serves the expected instances", LIMIT, || match desk.served() {
+        wait_for("HAProxy serves the expected instances", LIMIT, || match fixture.served() {
             Ok(served) if served == ids => Ok(()),
             other => Err(format!("{other:?}")),
         });
     };
-    desk.cloud.mend();
-    serves(&[&one]);
-    desk.cloud.gate().set(Fault::Throttled);
-    let two = desk.cloud.add(&web, &[]);
-    desk.cloud.mend();
-    serves(&[&one, &two]);
+    fixture.cloud.mend();
+    wait_served(&[&instance]);
+    fixture.cloud.gate().set(Fault::Throttled);
+    let second_instance = fixture.cloud.add(&web, &[]);
+    fixture.cloud.mend();
+    wait_served(&[&instance, &second_instance]);
     let process = Process::find(child.id()).unwrap();
     process.signal(Signal::TERM);
     let status = wait_for("the command exits", LIMIT, || match child.try_wait().unwrap() {
@@ -356,5 +358,5 @@ fn at_an_interval_it_goes_on_through_faults_until_it_is_told_to_end() {
         None => Err("still running"),
     });
     assert_eq!(status.code(), Some(0));
-    desk.expect_served(&[&one, &two]);
+    fixture.expect_served(&[&instance, &second_instance]);
 }

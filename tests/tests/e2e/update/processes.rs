@@ -1,4 +1,5 @@
-//! Whatever runs HAProxy, it is reloaded as it has to be, or left alone.
+//! Reloads of HAProxy as a daemon, in master-worker mode and under systemd. A foreground process without a master is
+//! left alone.
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -19,59 +20,59 @@ use rustix::process::Signal;
 use super::{Desk, LIMIT, WEB, answered, listen};
 
 #[test]
-fn a_reload_that_failed_is_tried_again() {
-    let (desk, _, one) = Desk::with_one();
+fn failed_reload_is_retried() {
+    let (fixture, _, instance) = Desk::with_one();
     let bind = |address| format!("bind {address}");
-    // With -sf HAProxy makes the process before let go of its sockets, and of the UNIX ones for good.
-    let own = listen().local_addr().unwrap();
+    // With `-sf`, the old process releases its sockets, and cannot get Unix sockets back. This test therefore uses TCP.
+    let address = listen().local_addr().unwrap();
     let expect_served = || {
-        let stream = TcpStream::connect(own).unwrap();
+        let stream = TcpStream::connect(address).unwrap();
         stream.set_read_timeout(Some(LIMIT)).unwrap();
-        assert_eq!(answered(stream).unwrap(), [one.as_str()]);
+        assert_eq!(answered(stream).unwrap(), [instance.as_str()]);
     };
-    desk.write_template(&[&bind(own)]);
-    desk.update(&WEB).expect_code(0);
+    fixture.write_template(&[&bind(address)]);
+    fixture.update(&WEB).expect_code(0);
     expect_served();
-    let pid = desk.pid();
+    let pid = fixture.pid();
 
-    let taken = listen();
-    let other = taken.local_addr().unwrap();
-    desk.write_template(&[&bind(own), &bind(other)]);
+    let port_holder = listen();
+    let occupied_address = port_holder.local_addr().unwrap();
+    fixture.write_template(&[&bind(address), &bind(occupied_address)]);
     for _ in 0..2 {
-        desk.refuses(&WEB, 1, &["the next update tries again"]);
-        assert!(desk.config().contains(&bind(other)), "the configuration is written");
+        fixture.refuses(&WEB, 1, &["the next update tries again"]);
+        assert!(fixture.config().contains(&bind(occupied_address)), "the configuration is written");
         expect_served();
     }
     assert!(Process::find(pid.unwrap()).is_some(), "the old process keeps running");
-    drop(taken);
-    let last = desk.update(&WEB).expect_code(0);
-    assert!(last.stdout.contains("HAProxy reloaded"), "{last}");
+    drop(port_holder);
+    let retried = fixture.update(&WEB).expect_code(0);
+    assert!(retried.stdout.contains("HAProxy reloaded"), "{retried}");
     expect_served();
-    let quiet = desk.update(&WEB).expect_code(0);
-    assert_eq!(quiet.stdout, "");
+    let unchanged = fixture.update(&WEB).expect_code(0);
+    assert_eq!(unchanged.stdout, "");
 }
 
-/// A command for `program` that is told what `own` is.
-fn with_environment_of(own: &Command, program: &OsStr) -> Command {
-    let told = own.get_envs();
+/// Returns a command for `program` with the environment variables of `source`.
+fn with_environment_of(source: &Command, program: &OsStr) -> Command {
+    let variables = source.get_envs();
     let mut command = Command::new(program);
-    command.envs(told.filter_map(|(name, value)| Some((name, value?))));
+    command.envs(variables.filter_map(|(name, value)| Some((name, value?))));
     command
 }
 
-/// A HAProxy in the foreground, as whoever watches over it starts it.
+/// An HAProxy that runs in the foreground, as under a process supervisor.
 struct Watched(Child);
 
 impl Watched {
-    fn start(desk: &Desk, mode: &str) -> Self {
+    fn start(fixture: &Desk, mode: &str) -> Self {
         let child = Command::new("haproxy")
-            .current_dir(desk.path(""))
+            .current_dir(fixture.path(""))
             .args([mode, "-f", "haproxy.cfg", "-p", "haproxy.pid"])
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()
             .unwrap();
-        wait_for("HAProxy serves", LIMIT, || desk.served().map(|_| ()));
+        wait_for("HAProxy serves", LIMIT, || fixture.served().map(|_| ()));
         Self(child)
     }
 }
@@ -86,85 +87,85 @@ impl Drop for Watched {
 }
 
 #[test]
-fn a_master_is_reloaded_as_a_master_and_what_is_watched_over_is_left_alone() {
-    let (desk, web, one) = Desk::with_one();
-    desk.update(&WEB).expect_code(0);
-    // The file is there; the process is to be somebody else's.
-    let daemon = Process::find(desk.pid().unwrap()).unwrap();
+fn master_is_reloaded_and_foreground_process_is_left_alone() {
+    let (fixture, web, instance) = Desk::with_one();
+    fixture.update(&WEB).expect_code(0);
+    // Keep the generated file, but replace the process with one that the command did not start.
+    let daemon = Process::find(fixture.pid().unwrap()).unwrap();
     daemon.signal(Signal::KILL);
     wait_until("the daemon exits", LIMIT, || Process::find(daemon.pid).is_none());
-    fs::remove_file(desk.path("haproxy.pid")).unwrap();
+    fs::remove_file(fixture.path("haproxy.pid")).unwrap();
 
-    let foreground = Watched::start(&desk, "-db");
-    let two = desk.cloud.add(&web, &[]);
-    let before = desk.config();
-    desk.refuses(&WEB, 3, &["in the foreground", "-W", "--servicename"]);
-    assert_eq!(desk.config(), before, "nothing was written");
+    let foreground = Watched::start(&fixture, "-db");
+    let second_instance = fixture.cloud.add(&web, &[]);
+    let before = fixture.config();
+    fixture.refuses(&WEB, 3, &["in the foreground", "-W", "--servicename"]);
+    assert_eq!(fixture.config(), before, "nothing was written");
     drop(foreground);
-    let _ = fs::remove_file(desk.path("haproxy.pid"));
+    let _ = fs::remove_file(fixture.path("haproxy.pid"));
 
-    let master = Watched::start(&desk, "-W");
-    let id = master.0.id();
-    for added in [None, Some(desk.cloud.add(&web, &[]))] {
-        let done = desk.update(&WEB).expect_code(0);
-        assert!(done.stdout.contains("HAProxy reloaded"), "{done}");
+    let master = Watched::start(&fixture, "-W");
+    let master_pid = master.0.id();
+    for added in [None, Some(fixture.cloud.add(&web, &[]))] {
+        let result = fixture.update(&WEB).expect_code(0);
+        assert!(result.stdout.contains("HAProxy reloaded"), "{result}");
         if let Some(added) = &added {
-            desk.expect_served(&[&one, &two, added]);
+            fixture.expect_served(&[&instance, &second_instance, added]);
         }
-        assert_eq!(desk.pid(), Some(id), "the master process is unchanged");
-        assert!(Process::find(id).is_some());
-        desk.write_template(&["http-response set-header changed yes"]);
+        assert_eq!(fixture.pid(), Some(master_pid), "the master process is unchanged");
+        assert!(Process::find(master_pid).is_some());
+        fixture.write_template(&["http-response set-header changed yes"]);
     }
-    // A worker that cannot listen tries for some time, and the one before pauses meanwhile.
-    let own = listen().local_addr().unwrap();
-    let taken = listen();
-    let [bind, another] =
-        [own, taken.local_addr().unwrap()].map(|address| format!("bind {address}"));
-    desk.write_template(&[&bind]);
-    desk.update(&WEB).expect_code(0);
-    desk.write_template(&[&bind, &another]);
-    desk.refuses(&WEB, 1, &["the next update tries again"]);
-    answered(TcpStream::connect(own).unwrap()).unwrap();
-    drop(taken);
-    let done = desk.update(&WEB).expect_code(0);
-    assert!(done.stdout.contains("HAProxy reloaded"), "{done}");
+    // A new worker that cannot bind retries for a while, and the old worker pauses in the meantime.
+    let address = listen().local_addr().unwrap();
+    let port_holder = listen();
+    let [bind, occupied_bind] =
+        [address, port_holder.local_addr().unwrap()].map(|address| format!("bind {address}"));
+    fixture.write_template(&[&bind]);
+    fixture.update(&WEB).expect_code(0);
+    fixture.write_template(&[&bind, &occupied_bind]);
+    fixture.refuses(&WEB, 1, &["the next update tries again"]);
+    answered(TcpStream::connect(address).unwrap()).unwrap();
+    drop(port_holder);
+    let result = fixture.update(&WEB).expect_code(0);
+    assert!(result.stdout.contains("HAProxy reloaded"), "{result}");
 
-    // Another file than the one that the master has would not be loaded.
-    let own = desk.command(&WEB);
-    let mut command = with_environment_of(&own, hafleet().as_os_str());
-    let arguments: Vec<_> = own.get_args().map(ToOwned::to_owned).collect();
-    let other = desk.path("other.cfg");
-    let swap = |argument: OsString| match argument == desk.path("haproxy.cfg") {
-        true => other.clone().into_os_string(),
+    // An `--output` file that the master does not load is rejected.
+    let update = fixture.command(&WEB);
+    let mut command = with_environment_of(&update, hafleet().as_os_str());
+    let arguments: Vec<_> = update.get_args().map(ToOwned::to_owned).collect();
+    let other_config = fixture.path("other.cfg");
+    let swap = |argument: OsString| match argument == fixture.path("haproxy.cfg") {
+        true => other_config.clone().into_os_string(),
         false => argument,
     };
     command.args(arguments.into_iter().map(swap));
-    desk.run(command)
+    fixture.run(command)
         .expect_refusal(3, &["haproxy.cfg", "other.cfg", "--output"]);
-    assert!(!other.exists());
+    assert!(!other_config.exists());
 }
 
 #[test]
 #[ignore = "needs root"]
-fn owner_group_and_mounts_stay() {
-    let (desk, web, one) = Desk::with_one();
-    desk.update(&WEB).expect_code(0);
-    let config = desk.path("haproxy.cfg");
+fn preserves_ownership_and_bind_mounts() {
+    let (fixture, web, instance) = Desk::with_one();
+    fixture.update(&WEB).expect_code(0);
+    let config = fixture.path("haproxy.cfg");
     chown(&config, Some(61_990), Some(61_991)).unwrap();
     let owner = || {
         let metadata = fs::metadata(&config).unwrap();
         (metadata.uid(), metadata.gid())
     };
-    let two = desk.cloud.add(&web, &[]);
-    desk.update(&WEB).expect_code(0);
-    desk.expect_served(&[&one, &two]);
+    let second_instance = fixture.cloud.add(&web, &[]);
+    fixture.update(&WEB).expect_code(0);
+    fixture.expect_served(&[&instance, &second_instance]);
     assert_eq!(owner(), (61_990, 61_991));
 
-    // As a container has it: another file cannot take the place of one that is mounted.
-    let three = desk.cloud.add(&web, &[]);
+    // A bind-mounted file, as in a container, cannot be replaced by a rename.
+    let third_instance = fixture.cloud.add(&web, &[]);
     let inode = fs::metadata(&config).unwrap().ino();
-    let own = desk.command(&WEB);
-    let mut command = with_environment_of(&own, "unshare".as_ref());
+    let update = fixture.command(&WEB);
+    let mut command = with_environment_of(&update, "unshare".as_ref());
     command
         .args([
             "--mount",
@@ -173,20 +174,20 @@ fn owner_group_and_mounts_stay() {
             "mount --bind \"$0\" \"$0\" && exec \"$@\"",
         ])
         .arg(&config)
-        .arg(own.get_program())
-        .args(own.get_args());
-    desk.run(command).expect_code(0);
-    desk.expect_served(&[&one, &two, &three]);
+        .arg(update.get_program())
+        .args(update.get_args());
+    fixture.run(command).expect_code(0);
+    fixture.expect_served(&[&instance, &second_instance, &third_instance]);
     assert_eq!(
         (owner(), fs::metadata(&config).unwrap().ino()),
         ((61_990, 61_991), inode)
     );
 }
 
-/// A machine on which systemd runs HAProxy, as Debian's package has it.
+/// Uses the systemd unit of Debian's HAProxy package.
 #[test]
 #[ignore = "needs root"]
-fn a_service_is_reloaded_by_its_manager() {
+fn systemd_service_is_reloaded_through_systemd() {
     let unit = Path::new("/lib/systemd/system/haproxy.service");
     if !unit.exists() {
         return;
@@ -207,7 +208,7 @@ fn a_service_is_reloaded_by_its_manager() {
     };
     write("etc/haproxy/haproxy.cfg", &template(0));
     write("units/haproxy.service", &fs::read_to_string(unit).unwrap());
-    // Nobody takes logs on this machine.
+    // The test machine has no log socket.
     write(
         "units/haproxy.service.d/log.conf",
         "[Service]\nBindReadOnlyPaths=\n",
@@ -218,34 +219,34 @@ fn a_service_is_reloaded_by_its_manager() {
         return;
     };
     systemd.order(&["start", "haproxy.service"]);
-    let update = |version: u32, more: &[&str]| {
+    let update = |version: u32, extra_args: &[&str]| {
         fs::write(systemd.file("/etc/haproxy/haproxy.j2"), template(version)).unwrap();
-        let words = format!(
+        let args = format!(
             "AWS_ENDPOINT_URL={} AWS_ACCESS_KEY_ID={KEY} AWS_SECRET_ACCESS_KEY=s AWS_REGION={REGION} AWS_EC2_METADATA_DISABLED=true \
              hafleet update --security-group web --template /etc/haproxy/haproxy.j2 --output /etc/haproxy/haproxy.cfg",
             cloud.endpoint()
         );
-        let words: Vec<_> = words.split(' ').chain(more.iter().copied()).collect();
-        let output = systemd.run("env", &words);
-        let said = [output.stdout, output.stderr].concat();
+        let args: Vec<_> = args.split(' ').chain(extra_args.iter().copied()).collect();
+        let output = systemd.run("env", &args);
+        let printed = [output.stdout, output.stderr].concat();
         (
             output.status.code(),
-            String::from_utf8_lossy(&said).into_owned(),
+            String::from_utf8_lossy(&printed).into_owned(),
         )
     };
     let served = || namespace.run(|| answered(TcpStream::connect((Ipv4Addr::LOCALHOST, 8080))?));
-    for (version, more) in [(1, &[][..]), (2, &["--servicename", "haproxy"])] {
-        let (code, said) = update(version, more);
-        assert_eq!(code, Some(0), "{said}");
-        assert!(said.contains("HAProxy reloaded"), "{said}");
-        // All that answer have the new text, and nobody was started beside them.
+    for (version, extra_args) in [(1, &[][..]), (2, &["--servicename", "haproxy"])] {
+        let (code, printed) = update(version, extra_args);
+        assert_eq!(code, Some(0), "{printed}");
+        assert!(printed.contains("HAProxy reloaded"), "{printed}");
+        // Every response has the new version, so no second HAProxy is running.
         for _ in 0..50 {
             assert_eq!(served().unwrap(), [version.to_string()]);
         }
     }
     assert_eq!(systemd.property("haproxy.service", "NRestarts"), "0");
-    let (code, said) = update(3, &["--servicename", "nothing"]);
-    assert_eq!(code, Some(3), "{said}");
-    assert!(said.contains("knows no service nothing"), "{said}");
+    let (code, printed) = update(3, &["--servicename", "nothing"]);
+    assert_eq!(code, Some(3), "{printed}");
+    assert!(printed.contains("knows no service nothing"), "{printed}");
     assert_eq!(served().unwrap(), ["2"]);
 }
