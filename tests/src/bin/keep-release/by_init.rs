@@ -17,7 +17,7 @@ pub(crate) fn keep(archive: &Path) {
     let shared = site.shared();
     let machine = |number: u8| {
         let machine = site.new_machine(number, &BTreeMap::new());
-        machine.expect("a systemd can be booted here")
+        machine.expect("systemd boots on this machine")
     };
     let first = machine(1);
     run(&first, "hafleet init --fleet shop");
@@ -42,7 +42,7 @@ pub(crate) fn keep(archive: &Path) {
         );
         run(machine, &copy);
     }
-    std::fs::write(shared.join("made"), Timestamp::now().to_string()).expect("a file");
+    std::fs::write(shared.join("made"), Timestamp::now().to_string()).expect("the timestamp file is written");
     let packed = Command::new("tar")
         .arg("-czf")
         .arg(archive)

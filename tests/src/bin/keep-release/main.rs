@@ -3,7 +3,7 @@
 //! The lists come from the sources and from the program's own help; the fleet is one that the program made; the answers are
 //! those that its agents give when they find that fleet again.
 
-#![allow(clippy::expect_used, reason = "a program for people")]
+#![allow(clippy::expect_used, reason = "a command-line tool for developers")]
 
 mod by_init;
 mod make;
@@ -88,16 +88,16 @@ struct Arguments {
 fn main() {
     let Arguments { name } = Arguments::parse();
     let release = Release::named(&name);
-    fs::create_dir_all(release.path("agent-files")).expect("a folder for the release");
+    fs::create_dir_all(release.path("agent-files")).expect("the release directory is created");
     let files = repository().join("tests/agent-files");
-    for file in fs::read_dir(files).expect("the agents' files").flatten() {
+    for file in fs::read_dir(files).expect("tests/agent-files is readable").flatten() {
         let copy = release.path("agent-files").join(file.file_name());
-        fs::copy(file.path(), copy).expect("a copy of an agent's file");
+        fs::copy(file.path(), copy).expect("the agent configuration is copied");
     }
     release.keep_lines("protocol.txt", &protocol::offered());
     let schema = Command::new(hafleet()).args(["spec", "schema"]).output();
-    let schema = schema.expect("the program starts").stdout;
-    let schema = serde_json::from_slice(&schema).expect("a schema");
+    let schema = schema.expect("hafleet starts").stdout;
+    let schema = serde_json::from_slice(&schema).expect("the schema is JSON");
     release.keep_lines("spec.txt", &schema::offered(&schema));
     release.keep_lines("command-line.txt", &command_line::offered(&hafleet()));
     if !release.path(ARCHIVE).is_file() {
@@ -119,7 +119,7 @@ fn run_all(fleet: &OldFleet, commands: &[&[&str]]) -> Vec<Answer> {
 }
 
 fn keep_extended(release: &Release) {
-    fs::create_dir_all(release.path("")).expect("a folder for the extended fleet");
+    fs::create_dir_all(release.path("")).expect("the extended fleet's directory is created");
     if !release.path(ARCHIVE).is_file() {
         make::extended_fleet(&release.path(ARCHIVE));
     }

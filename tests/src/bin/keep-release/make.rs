@@ -19,7 +19,7 @@ pub(crate) fn fleet(archive: &Path) {
     let scratch = Scratch::new();
     let demo = Demo::start(&hafleet(), Scratch::new(), &[], |_| {});
     demo.wait_ready();
-    let spec = fs::read_to_string(repository().join("examples/demo.yaml")).expect("its spec");
+    let spec = fs::read_to_string(repository().join("examples/demo.yaml")).expect("the demo spec is readable");
     let spec = spec.replace("path_prefix: /api", "path_prefix: /v2");
     let spec = scratch.file("spec.yaml", &spec).display().to_string();
     let www = Certificate::make(scratch.directory("www"), "www.shop.example", "rsa:2048");
@@ -48,7 +48,7 @@ pub(crate) fn extended_fleet(archive: &Path) {
     let directory = scratch.directory("spec");
     let write = |name: &str, text: &str| {
         let path = directory.join(name);
-        fs::write(&path, text).expect("a file beside the spec");
+        fs::write(&path, text).expect("the spec directory is writable");
         path.display().to_string()
     };
     write("pebble.pem", pebble.authority());

@@ -8,7 +8,7 @@
     clippy::expect_used,
     clippy::print_stdout,
     clippy::print_stderr,
-    reason = "a program for people"
+    reason = "a command-line tool for developers"
 )]
 
 use std::collections::BTreeMap;
@@ -65,12 +65,12 @@ impl Tally {
         let times: Vec<_> = self.settled.keys().collect();
         let middle = times.get(times.len() / 2).copied().copied();
         println!(
-            "seed {seed}: {} faults, {} violations; {} writes acknowledged; {} requests, {} lost by broken HAProxies",
+            "seed {seed}: {} faults, {} violations; {} writes acknowledged; {} requests, {} lost on faulty HAProxies",
             self.faults, self.violations, self.acknowledged, self.requests, self.lost
         );
         if let (Some(middle), Some((longest, fault))) = (middle, self.settled.last_key_value()) {
             println!(
-                "settled in {:.1} s in the middle, {:.1} s at most, after: {fault}",
+                "recovery time: median {:.1} s, max {:.1} s, after: {fault}",
                 middle.as_secs_f64(),
                 longest.as_secs_f64()
             );
@@ -107,7 +107,7 @@ fn main() -> ExitCode {
             // What it says is on standard error.
             tally.faults += 1;
             tally.violations += 1;
-            println!("          VIOLATION: the fleet did not get through {fault}");
+            println!("          VIOLATION: the fleet did not recover from {fault}");
             break;
         };
         println!("          {verdict}");
@@ -123,7 +123,7 @@ fn main() -> ExitCode {
     if tally.violations == 0 {
         ExitCode::SUCCESS
     } else {
-        println!("again: make soak FOR={} SEED={seed}", arguments.length);
+        println!("to reproduce: make soak FOR={} SEED={seed}", arguments.length);
         ExitCode::FAILURE
     }
 }

@@ -33,7 +33,7 @@ pub(crate) fn spec(server: &Backend, servers: usize) -> String {
             text,
             "      - {{ name: server{number}, address: {address}, port: {port} }}"
         )
-        .expect("text takes text");
+        .expect("writing to a String cannot fail");
     }
     text
 }
@@ -41,7 +41,7 @@ pub(crate) fn spec(server: &Backend, servers: usize) -> String {
 /// Asks again and again; each answer has to come within `limit_ms`.
 pub(super) fn measure(size: &Size, rounds: u32, limit_ms: f64) -> Vec<Figure> {
     let Size { nodes, servers } = size;
-    eprintln!("questions to {nodes} nodes with {servers} servers each");
+    eprintln!("checking {nodes} nodes with {servers} servers each");
     let name = |what: &str| format!("{what} over {nodes} nodes with {servers} servers each");
     let time = name("check rolling-restart, p99");
     if let Some(remedy) = neighbours::remedy_for(*nodes) {
@@ -62,7 +62,7 @@ pub(super) fn measure(size: &Size, rounds: u32, limit_ms: f64) -> Vec<Figure> {
     let mut times = Vec::new();
     for round in 1..=rounds {
         times.push(ask(&fleet));
-        progress("a question", round, rounds, "answered");
+        progress("check rolling-restart", round, rounds, "passed");
     }
     let answer = fleet
         .client_of(1)
@@ -71,10 +71,10 @@ pub(super) fn measure(size: &Size, rounds: u32, limit_ms: f64) -> Vec<Figure> {
     let kilobytes = Duration::from_micros(answer.stdout.len() as u64).as_secs_f64() * 1e3;
     vec![
         Figure::under(&time, percentile_ms(&times, 99), "ms", limit_ms).beside(format!(
-            "{rounds} times, the whole process; median {:.0} ms",
+            "{rounds} rounds, the whole command; median {:.0} ms",
             percentile_ms(&times, 50)
         )),
-        Figure::under(&name("its answer, as JSON"), kilobytes, "kB", 20.0),
+        Figure::under(&name("JSON response size"), kilobytes, "kB", 20.0),
     ]
 }
 
@@ -92,8 +92,8 @@ fn ask(fleet: &Fleet) -> Duration {
     command.stdout(Stdio::null()).stderr(Stdio::null());
     let begun = Instant::now();
     let mut child = fleet.outside().spawn(&mut command);
-    let status = child.wait().expect("a child can be waited for");
+    let status = child.wait().expect("the command exits");
     let took = begun.elapsed();
-    assert!(status.success(), "the answer changed: {status}");
+    assert!(status.success(), "the check failed: {status}");
     took
 }

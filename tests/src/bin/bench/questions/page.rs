@@ -23,14 +23,14 @@ fn page() -> String {
         for column in hafleet_query::columns::COLUMNS {
             match column.name {
                 "pxname" => text.push_str("app"),
-                "svname" => write!(text, "server{row}").expect("text takes text"),
+                "svname" => write!(text, "server{row}").expect("writing to a String cannot fail"),
                 "status" => text.push_str("UP"),
                 "type" => text.push('2'),
                 "addr" => {
-                    write!(text, "10.0.{}.{}:8080", row / 250, row % 250).expect("text takes text");
+                    write!(text, "10.0.{}.{}:8080", row / 250, row % 250).expect("writing to a String cannot fail");
                 }
                 name if column.is_number && name.len() < 8 => {
-                    write!(text, "{}", row * 7).expect("text takes text");
+                    write!(text, "{}", row * 7).expect("writing to a String cannot fail");
                 }
                 _ if column.is_number => text.push('0'),
                 _ => {}
@@ -48,16 +48,16 @@ pub(super) fn measure(rounds: u32) -> Vec<Figure> {
     let mut times = Vec::new();
     for round in 1..=rounds {
         let begun = Instant::now();
-        let read = Statistics::parse(&page).expect("a page");
+        let read = Statistics::parse(&page).expect("the page is valid");
         let rows = read.of(RowKind::Server).count();
         times.push(begun.elapsed());
-        assert_eq!(rows, ROWS, "all rows are read");
-        progress("a page", round, rounds, "read");
+        assert_eq!(rows, ROWS, "all rows are parsed");
+        progress("statistics page", round, rounds, "parsed");
     }
     let (name, size) = (
-        format!("read a statistics page of {ROWS} rows, p99"),
+        format!("parse a statistics page of {ROWS} rows, p99"),
         page.len(),
     );
     let figure = Figure::under(&name, percentile_ms(&times, 99), "ms", 30.0);
-    vec![figure.beside(format!("{rounds} times, {size} bytes"))]
+    vec![figure.beside(format!("{rounds} rounds, {size} bytes"))]
 }

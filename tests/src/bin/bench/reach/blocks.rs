@@ -31,7 +31,7 @@ fn list(first: u32) -> String {
     let mut text = String::new();
     for number in first..first + ENTRIES {
         let address = Ipv4Addr::from(u32::from(Ipv4Addr::new(100, 64, 0, 0)) + number);
-        writeln!(text, "{address}").expect("text takes text");
+        writeln!(text, "{address}").expect("writing to a String cannot fail");
     }
     text
 }
@@ -51,7 +51,7 @@ fn fleet(nodes: u8) -> Fleet {
 /// Has the list begin with the address `first`.
 fn put(fleet: &Fleet, first: u32) {
     let file = fleet.scratch().file(LIST, &list(first));
-    let file = file.to_str().expect("a path of plain characters");
+    let file = file.to_str().expect("the path is UTF-8");
     let put = ["file", "put", LIST, file, "--wait", "60s"];
     fleet.client().run(&put).expect_code(0);
 }
@@ -66,7 +66,7 @@ fn blocked(rounds: u32) -> Figure {
     };
     let until = |expected: Result<(), Fault>| {
         for number in &fleet.numbers() {
-            wait_for("a node refuses the attacker, or no longer", LIMIT, || {
+            wait_for("the node returns the expected status to the attacker", LIMIT, || {
                 let found = status(number);
                 (found == expected)
                     .then_some(())
@@ -89,7 +89,7 @@ fn blocked(rounds: u32) -> Figure {
         let last = format!("{:?}", begun.elapsed());
         progress("blocks", round, rounds, &last);
     }
-    let name = "a block, command to status 403 on ten nodes: p99";
+    let name = "block a client, until all ten nodes return 403, p99";
     let median = format!("median {:.0} ms", percentile_ms(&times, 50));
     Figure::under(name, percentile_ms(&times, 99), "ms", 1_000.0).beside(median)
 }
@@ -119,7 +119,7 @@ fn noticed() -> Figure {
     };
     let quiet = slowest(&|_| {});
     let replaced = slowest(&|round| put(&fleet, (round + 1) * ENTRIES));
-    let name = "a list of 100,000 replaced: p99.9 of other requests beside that without";
+    let name = "added request latency while replacing a list of 100,000, p99.9";
     Figure::under(name, replaced - quiet, "ms", 20.0)
-        .beside(format!("{replaced:.0} ms beside {quiet:.0} ms"))
+        .beside(format!("{replaced:.0} ms with replacements, {quiet:.0} ms without"))
 }

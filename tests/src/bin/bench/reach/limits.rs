@@ -16,13 +16,13 @@ pub(crate) fn measure() -> Vec<Figure> {
     let served = fleet.ask_until_refused(2 * LIMIT);
     vec![
         Figure::over(
-            "a limit of 300 over three nodes: served before any refuses",
+            "fleet-wide limit of 300 on three nodes: served until any node rejects",
             f64::from(served.before_any),
             "requests",
             f64::from(LIMIT),
         ),
         Figure::under(
-            "the same: served before all refuse",
+            "the same: served until all nodes reject",
             f64::from(served.before_all),
             "requests",
             396.0,

@@ -23,10 +23,10 @@ fn one_server_more(rounds: u32) -> Figure {
     text.push_str("tests:\n");
     for number in 0..COUNT {
         let test = format!("{{url: 'http://big.test:8080/{number}', backend: big}}");
-        writeln!(text, "  - {test}").expect("text takes text");
+        writeln!(text, "  - {test}").expect("writing to a String cannot fail");
     }
     fleet.apply_everywhere(1, &text);
-    let name = "1,000 servers and 1,000 tests of routes, 1 node";
+    let name = "1,000 servers and 1,000 routing tests, 1 node";
     change::one_by_one(&fleet, name, rounds, 12.0)
 }
 
@@ -47,7 +47,7 @@ fn added_to_apply() -> Figure {
     let without = apply("second", &["--without-tests"]);
     let with = apply("third", &[]);
     let added = with.saturating_sub(without).as_secs_f64();
-    let name = "1,000 tests of routes to 1,000 backends, half by TLS: added to apply";
+    let name = "time added to apply by 1,000 routing tests, half over TLS";
     Figure::under(name, added, "s", 2.0)
 }
 
@@ -56,7 +56,7 @@ fn spec(marker: &str) -> String {
         "version: 1\nfrontends:\n  - name: web\n    raw: [http-response set-header x-marker {marker}]\n    binds:\n      \
          - {{address: node, port: 8080}}\n      - {{address: node, port: 8443, tls: {{certificates: [www.pem]}}}}\n    routes:\n"
     );
-    let mut line = |line: String| writeln!(text, "{line}").expect("text takes text");
+    let mut line = |line: String| writeln!(text, "{line}").expect("writing to a String cannot fail");
     for number in 0..COUNT {
         line(format!(
             "      - {{host: s{number}.test, backend: b{number}}}"

@@ -20,7 +20,7 @@ const ROWS: [(usize, Option<f64>); 2] = [(20, Some(1.0)), (500, None)];
 pub(super) fn measure(fleet: &Fleet) -> Vec<Figure> {
     let mut figures = Vec::new();
     for (rows, limit) in ROWS {
-        eprintln!("what a trial costs with {rows} rows of statistics, for {WATCHED:?}");
+        eprintln!("measuring the cost of a canary with {rows} statistics rows for {WATCHED:?}");
         fleet.apply_everywhere(1, &spec(rows, "before"));
         let leader = fleet.leader();
         let canary = fleet.but(&[leader])[0];
@@ -53,13 +53,13 @@ pub(super) fn measure(fleet: &Fleet) -> Vec<Figure> {
             "a canary's HAProxy",
         ];
         for (number, whose) in whose.into_iter().enumerate() {
-            let name = format!("a trial with {rows} rows, {whose}");
+            let name = format!("canary with {rows} statistics rows, CPU of {whose}");
             let (more, unit) = (tried[number] - alone[number], "% of a core");
             let figure = match limit {
                 Some(limit) => Figure::under(&name, more, unit, limit),
                 None => Figure::plain(&name, more, unit),
             };
-            figures.push(figure.beside(format!("{:.1} without", alone[number])));
+            figures.push(figure.beside(format!("{:.1} without a canary", alone[number])));
         }
     }
     figures
@@ -85,7 +85,7 @@ backends:
         let line = format!(
             "      - {{name: s{server}, address: 10.9.{high}.{low}, port: 80, check: false}}"
         );
-        writeln!(text, "{line}").expect("text takes text");
+        writeln!(text, "{line}").expect("writing to a String cannot fail");
     }
     text
 }

@@ -39,7 +39,7 @@ pub(crate) fn measure(rounds: impl Fn(u32) -> u32, part: &str) -> Vec<Figure> {
             is_wanted("replay").then(|| scope.spawn(|| replay::measure(recorded, replays))),
         ];
         let parts = parts.into_iter().flatten();
-        Vec::from_iter(parts.flat_map(|part| told(part.join().expect("the measurement ends"))))
+        Vec::from_iter(parts.flat_map(|part| told(part.join().expect("the benchmark thread does not panic"))))
     });
     if is_wanted("waves") || is_wanted("cost") {
         let shop = Shop::start(10, "");
@@ -69,7 +69,7 @@ fn on_each_topology<T: Send>(measure: impl Fn(&Shop, Clients, usize) -> Vec<T> +
     };
     std::thread::scope(|scope| {
         let threads = [0, 1].map(|index| scope.spawn(move || run(index)));
-        let results = threads.map(|thread| thread.join().expect("the measurement ends"));
+        let results = threads.map(|thread| thread.join().expect("the benchmark thread does not panic"));
         results.into_iter().flatten().collect()
     })
 }

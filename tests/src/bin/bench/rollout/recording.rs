@@ -158,7 +158,7 @@ async fn record(sockets: &[RuntimeSocket], length: Duration) -> Recording {
         ticks.tick().await;
         let mut pages = Vec::new();
         for socket in sockets {
-            let page = socket.stat().await.expect("HAProxy answers").to_csv();
+            let page = socket.stat().await.expect("HAProxy responds").to_csv();
             // A real application is not in the load balancer's statistics.
             let lines = page
                 .split_inclusive('\n')

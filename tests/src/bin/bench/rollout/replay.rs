@@ -47,7 +47,7 @@ pub(super) fn measure(length: Duration, replays: u32) -> Vec<Figure> {
     let replay = Replay {
         samples: samples.collect(),
         ids: Vec::from_iter(
-            (0..NODES).map(|node| NodeId::new(format!("n{node}")).expect("a name")),
+            (0..NODES).map(|node| NodeId::new(format!("n{node}")).expect("a valid node ID")),
         ),
         scopes: [
             scope("    routes:", "    maxconn: 900\n    routes:"),

@@ -68,7 +68,7 @@ impl Application {
                  http-request return status 404 if {{ path /missing }} || !{{ req.hdr(host) -i s{service}.test }}\n  \
                  http-request return status 200\n"
             )
-            .expect("text takes text");
+            .expect("writing to a String cannot fail");
         }
         let file = fleet.scratch().file("application.cfg", &text);
         let mut command = Command::new("haproxy");
@@ -108,7 +108,7 @@ frontends:
     routes:
 "
     );
-    let mut line = |line: String| writeln!(text, "{line}").expect("text takes text");
+    let mut line = |line: String| writeln!(text, "{line}").expect("writing to a String cannot fail");
     for service in 0..SERVICES {
         line(format!(
             "      - {{host: s{service}.test, backend: s{service}}}"
@@ -174,7 +174,7 @@ impl Shop {
         fleet.apply_everywhere(1, &(spec(&fleet, "old") + rollout));
         Self {
             _application: application,
-            trust: WebTrust::load(Some(ours.file("chain.pem").as_ref())).expect("our own CA"),
+            trust: WebTrust::load(Some(ours.file("chain.pem").as_ref())).expect("the test CA loads"),
             fleet,
         }
     }

@@ -44,12 +44,12 @@ pub(super) fn measure(fleet: &Fleet) -> Vec<Figure> {
     let (limit, most) = (f64::from(2 * SETTLE + 5), f64::from(WAVES + 1));
     vec![
         Figure::under(
-            "a good change in waves, on all load balancers",
+            "good change on all nodes, in waves",
             last,
             "s",
             limit,
         ),
-        Figure::under("writes for it, beside the spec's", count(written), "", most),
+        Figure::under("override writes per rollout", count(written), "", most),
     ]
 }
 

@@ -20,7 +20,7 @@ pub(super) fn measure(rounds: u32) -> Vec<Figure> {
             fleet.apply_everywhere(1, &spec(&fleet, servers, 0));
             let time = one_by_one(&fleet, &format!("{servers} servers"), rounds, time_limit);
             let memory = count(fleet.node(1).agent_process().resident_bytes()) / 1e6;
-            let name = format!("{servers} servers: the agent's memory after {rounds} more");
+            let name = format!("{servers} servers: agent memory after adding {rounds}");
             [time, Figure::under(&name, memory, "MB", memory_limit)]
         };
         let own = of(Fleet::builder());
@@ -28,7 +28,7 @@ pub(super) fn measure(rounds: u32) -> Vec<Figure> {
             let fleet = Fleet::builder();
             let measured = of(fleet.settings(move |settings| settings.program = (&program).into()));
             measured
-                .map(|one| Figure::plain(&format!("{} by BASELINE", one.name), one.value, one.unit))
+                .map(|one| Figure::plain(&format!("{} with BASELINE", one.name), one.value, one.unit))
         });
         figures.extend(own.into_iter().chain(before.into_iter().flatten()));
     }

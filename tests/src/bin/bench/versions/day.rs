@@ -20,9 +20,9 @@ pub(super) fn measure(program: &Path) -> Vec<Figure> {
         .iter()
         .filter(|(what, _)| !NEEDS_PROCESS.contains(*what));
     let needless = needless.map(|(_, reloads)| reloads).sum();
-    let name = format!("{CHANGES} changes of a day, HAProxy 3.4: reloads that need not be");
+    let name = format!("a day's {CHANGES} changes, HAProxy 3.4: unnecessary reloads");
     let mut figures = vec![
-        Figure::exactly(&name, count(needless), "reloads", 0.0).beside(format!("in all {own:?}")),
+        Figure::exactly(&name, count(needless), "reloads", 0.0).beside(format!("all reloads: {own:?}")),
     ];
     if let Some(baseline) = env::var_os("BASELINE") {
         let binary = format!("binary = {program:?}");
@@ -32,7 +32,7 @@ pub(super) fn measure(program: &Path) -> Vec<Figure> {
         });
         let before = reloads(&fleet.start());
         let all = before.values().sum();
-        let figure = Figure::plain("the same by BASELINE, all reloads", count(all), "reloads");
+        let figure = Figure::plain("the same with BASELINE: all reloads", count(all), "reloads");
         figures.push(figure.beside(format!("{before:?}")));
     }
     figures

@@ -23,8 +23,8 @@ const LIMIT: Duration = Duration::from_secs(60);
 /// Measures the parts with `part` in their names; `rounds` gives how often something is done, by how often it is done in full.
 pub(crate) fn measure(rounds: impl Fn(u32) -> u32, part: &str) -> Vec<Figure> {
     let Ok(program) = PathBuf::from(PROGRAM).canonicalize() else {
-        let why = "HAProxy 3.4 is missing: make haproxy-versions";
-        return vec![Figure::missing("a new service with HAProxy 3.4", "ms", why)];
+        let why = "HAProxy 3.4 is missing; run `make haproxy-versions`";
+        return vec![Figure::missing("add a service with HAProxy 3.4", "ms", why)];
     };
     let parts: [(&str, &dyn Fn() -> Vec<Figure>); 4] = [
         ("services", &|| services::measure(&program, &rounds)),
@@ -50,7 +50,7 @@ fn many_more_servers() -> Figure {
     fleet.apply_everywhere(1, &change::spec(&fleet, 10_000, 0));
     let text = change::spec(&fleet, 60_000, 0);
     let run = fleet.node(1).settings().home.join("run");
-    let asked = Command::new(&["get", "weight", "big/s59999"]).expect("plain words");
+    let asked = Command::new(&["get", "weight", "big/s59999"]).expect("the command is valid");
     let mut caller = Caller::new(&fleet);
     let begun = Instant::now();
     caller.apply(text);
@@ -59,9 +59,9 @@ fn many_more_servers() -> Figure {
         answer.is_ok_and(|answer| answer.contains("initial"))
     };
     while !is_there() {
-        assert!(begun.elapsed() < LIMIT, "the servers never came");
+        assert!(begun.elapsed() < LIMIT, "timed out waiting for the servers");
         pass(Duration::from_millis(5));
     }
-    let name = "from 10,000 to 60,000 servers in one apply";
+    let name = "grow from 10,000 to 60,000 servers in one apply";
     Figure::under(name, begun.elapsed().as_secs_f64(), "s", 5.0)
 }

@@ -29,12 +29,12 @@ pub(super) fn measure(program: &Path, rounds: impl Fn(u32) -> u32) -> Vec<Figure
         let times: Vec<_> = (1..=rounds(100))
             .map(|number| {
                 let took = first_answer(&fleet, &mut caller, backends, 1..number + 1);
-                progress("a service more", number, rounds(100), "it answers");
+                progress("add a service", number, rounds(100), "served");
                 took
             })
             .collect();
         let name =
-            format!("a new service among {backends} backends, to its first answer, p{percent}");
+            format!("add a service to {backends} backends, until the first response, p{percent}");
         let beside = format!(
             "p50 {:.1} ms, p99 {:.1} ms",
             percentile_ms(&times, 50),
@@ -55,7 +55,7 @@ fn spec(fleet: &Fleet, backends: u32, new: Range<u32>) -> String {
     let mut text = String::from(
         "version: 1\nfrontends:\n- name: web\n  binds: [{address: node, port: 8080}]\n  default_backend: app\n  routes:\n",
     );
-    let mut line = |line: String| writeln!(text, "{line}").expect("text takes text");
+    let mut line = |line: String| writeln!(text, "{line}").expect("writing to a String cannot fail");
     for number in 0..backends {
         line(format!("  - {{host: b{number}.test, backend: b{number}}}"));
     }
@@ -101,7 +101,7 @@ fn first_answer(fleet: &Fleet, caller: &mut Caller, backends: u32, new: Range<u3
         answer.header("x-from").is_none().then_some(())
     };
     while is_there().is_none() {
-        assert!(begun.elapsed() < LIMIT, "{path} is not answered");
+        assert!(begun.elapsed() < LIMIT, "timed out waiting for a response at {path}");
         change::pause();
     }
     begun.elapsed()
@@ -120,7 +120,7 @@ fn return_and_go(fleet: &Fleet, caller: &mut Caller, rounds: u32) -> Figure {
         first_answer(fleet, caller, 10, number..number + 1);
         caller.apply(none.clone());
         reloads.look(fleet);
-        progress("a service that comes and goes", number, rounds, "done");
+        progress("add and remove a service", number, rounds, "done");
     }
     let grown = (memory() / before - 1.0) * 100.0;
     let outcome = load.stop();
@@ -157,7 +157,7 @@ fn noticed(fleet: &Fleet, caller: &mut Caller, backends: u32) -> Figure {
         })
         .collect();
     more.sort_by(f64::total_cmp);
-    let name = format!("what others notice of a service more each second among {backends}, p99.9");
+    let name = format!("added request latency at one new service per second, {backends} backends, p99.9");
     let beside = format!("median of {more:.1?} ms");
     Figure::under(&name, more[more.len() / 2], "ms", 5.0).beside(beside)
 }
