@@ -1,4 +1,5 @@
-//! A fleet as the book has people set it up: by `hafleet init` and `hafleet node token`, under the delivered unit.
+//! Records a fleet that is set up as the manual describes: with `hafleet init`, `hafleet node token` and the packaged
+//! systemd unit.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -7,11 +8,13 @@ use std::process::Command;
 use hafleet_tests::existing::{Existing, Site, UNIT};
 use jiff::Timestamp;
 
-/// What a machine keeps of it.
+/// The directories that are archived from each machine.
 const KEPT: &str = "etc/hafleet var/lib/hafleet root/.config/hafleet";
 
-/// Makes one of three nodes and keeps it in `archive`: what is on each machine in a directory of its name, the authority, which was moved
-/// away, in `authority`, and in `made` when it was.
+/// Creates a three-node fleet and writes it to `archive`.
+///
+/// The archive has a directory for each machine, the root CA (moved off the first machine) in `authority`, and the
+/// creation time in `made`.
 pub(crate) fn keep(archive: &Path) {
     let site = Site::new();
     let shared = site.shared();
@@ -24,36 +27,36 @@ pub(crate) fn keep(archive: &Path) {
     run(&first, "mv /etc/hafleet/authority /srv/authority");
     let mut machines = vec![first];
     for number in [2, 3] {
-        let newcomer = machine(number);
+        let joining_node = machine(number);
         let token = run(&machines[0], &format!("hafleet node token lb{number}"));
         let token = token.lines().find(|line| line.starts_with("hafleet-join"));
         let token = token.expect("a token");
         run(
-            &newcomer,
+            &joining_node,
             &format!("HAFLEET_JOIN_TOKEN={token} hafleet init --join lb1"),
         );
-        machines.push(newcomer);
+        machines.push(joining_node);
     }
     for machine in &machines {
         machine.systemd.order(&["stop", UNIT]);
-        let copy = format!(
+        let copy_command = format!(
             "mkdir /srv/{0} && cd / && tar -c $(ls -d {KEPT} 2> /dev/null) | tar -x -C /srv/{0}",
             machine.name
         );
-        run(machine, &copy);
+        run(machine, &copy_command);
     }
     std::fs::write(shared.join("made"), Timestamp::now().to_string()).expect("the timestamp file is written");
-    let packed = Command::new("tar")
+    let tar_status = Command::new("tar")
         .arg("-czf")
         .arg(archive)
         .arg("-C")
         .arg(shared)
         .args(["--numeric-owner", "."])
         .status();
-    assert!(packed.is_ok_and(|status| status.success()));
+    assert!(tar_status.is_ok_and(|status| status.success()));
 }
 
-/// What `line` says to root on `machine`, which is to succeed.
+/// Runs the shell command `line` as root on `machine`, asserts that it succeeds, and returns its output.
 fn run(machine: &Existing, line: &str) -> String {
     let line = format!("cd /root && HOME=/root USER=root && export HOME USER && {line}");
     machine.run("sh", &["-c", &line]).expect_code(0).text

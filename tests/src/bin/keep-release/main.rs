@@ -1,7 +1,8 @@
-//! Keeps what this tree offers and stores as a release, in `tests/released`, so that every later one is held to it.
+//! Records this tree's interfaces and stored formats as a release in `tests/released`, against which later versions are
+//! tested.
 //!
-//! The lists come from the sources and from the program's own help; the fleet is one that the program made; the answers are
-//! those that its agents give when they find that fleet again.
+//! The interface lists come from the sources and from the binary's help. The archived fleets are created by the binary,
+//! and the recorded responses come from agents that are restarted from those archives.
 
 #![allow(clippy::expect_used, reason = "a command-line tool for developers")]
 
@@ -18,7 +19,7 @@ use hafleet_tests::released::fleet::{ARCHIVE, MADE_BY_INIT, OldFleet};
 use hafleet_tests::released::{Release, command_line, protocol, schema};
 use jiff::Timestamp;
 
-/// What is stored: later answers have the same values.
+/// Commands that show stored data. Later releases must return the same values.
 const STORED: [&[&str]; 5] = [
     &["spec", "history"],
     &["spec", "get", "1.1"],
@@ -27,7 +28,7 @@ const STORED: [&[&str]; 5] = [
     &["certificate", "list"],
 ];
 
-/// What else is answered: later answers have the same form.
+/// Commands for which later releases must return the same fields and types.
 const ANSWERED: [&[&str]; 18] = [
     &["status"],
     &["nodes"],
@@ -73,12 +74,12 @@ const EXTENDED_STORED: [&[&str]; 5] = [
 /// Commands whose output has timers or counters. Later releases return the same fields and types.
 const EXTENDED_ANSWERED: [&[&str]; 2] = [&["blocks"], &["rollout"]];
 
-/// A configuration as callers of lb-agent send it.
+/// An HAProxy configuration like those that lb-agent clients send.
 const CONFIGURATION: &str = "defaults\n    mode http\n    timeout connect 5s\n    timeout client 30s\n    timeout server 30s\n\
     frontend web\n    bind 127.0.0.11:8080\n    default_backend site\n\
     backend site\n    server site1 127.0.0.21:9000\n";
 
-/// Keeps what this tree offers and stores as a release.
+/// Records this tree's interfaces and stored formats as a release.
 #[derive(Debug, Parser)]
 struct Arguments {
     /// The release's name
@@ -114,7 +115,7 @@ fn main() {
 
 fn run_all(fleet: &OldFleet, commands: &[&[&str]]) -> Vec<Answer> {
     let run =
-        |words: &&[&str]| fleet.ask(&words.iter().map(ToString::to_string).collect::<Vec<_>>());
+        |arguments: &&[&str]| fleet.ask(&arguments.iter().map(ToString::to_string).collect::<Vec<_>>());
     commands.iter().map(run).collect()
 }
 

@@ -1,4 +1,4 @@
-//! A fleet with some of everything in its stores, stopped and put into an archive.
+//! Creates demo fleets whose stores contain each kind of data, and archives them.
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -14,7 +14,7 @@ use hafleet_tests::released::fleet::{PLACE, add_vip_subnet, replace};
 use hafleet_tests::scratch::Scratch;
 use hafleet_tests::wait_until;
 
-/// Makes a demo's fleet, which has a spec then, writes of each kind to it, stops it, and puts it into the file `archive`.
+/// Starts the demo fleet, performs one write of each kind, stops the fleet, and writes it to `archive`.
 pub(crate) fn fleet(archive: &Path) {
     let scratch = Scratch::new();
     let demo = Demo::start(&hafleet(), Scratch::new(), &[], |_| {});
@@ -38,7 +38,8 @@ pub(crate) fn fleet(archive: &Path) {
     pack(demo, archive);
 }
 
-/// Records a fleet with the features that [`fleet`] lacks: files, blocks, a VIP, an ACME account and certificate, and a paused rollout.
+/// Records a fleet with the features that [`record_basic`] omits: files, blocks, a VIP, an ACME account and
+/// certificate, and a paused rollout.
 pub(crate) fn extended_fleet(archive: &Path) {
     let scratch = Scratch::new();
     let demo = Demo::start(&hafleet(), Scratch::new(), &[], |_| {});
@@ -87,7 +88,7 @@ fn pack(mut demo: Demo, archive: &Path) {
     demo.end();
     let directory = demo.directory();
     replace(directory, &directory.display().to_string(), PLACE);
-    let packed = Command::new("tar")
+    let tar_status = Command::new("tar")
         .args([
             "--exclude=agent.log",
             "--exclude=agent.pid",
@@ -99,5 +100,5 @@ fn pack(mut demo: Demo, archive: &Path) {
         .arg(directory)
         .arg(".")
         .status();
-    assert!(packed.expect("tar starts").success());
+    assert!(tar_status.expect("tar starts").success());
 }

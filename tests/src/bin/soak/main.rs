@@ -1,8 +1,8 @@
-//! Random faults for as long as asked, to a fleet under load and under writes.
+//! The soak test: injects random faults into a fleet under client load and spec writes, for a given duration.
 //!
-//! Each fault is printed with what it cost and how long the fleet took to settle. A violation is printed too, does not
-//! end the run unless the fleet cannot be used any more, and makes the exit status 1. The same seed gives the same faults
-//! in the same order; what the machine makes of them differs.
+//! Each fault is printed with its losses and the fleet's recovery time. An invariant violation is printed and makes the
+//! exit status 1, but stops the run only if the fleet has become unusable. A seed reproduces the sequence of faults,
+//! but not their timing or effects.
 
 #![allow(
     clippy::expect_used,
@@ -24,21 +24,21 @@ use hafleet_tests::{Fleet, Trial, disk, fault};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
-/// Breaks a fleet at random, and sees that it holds.
+/// Injects random faults into a fleet and checks its invariants.
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// For how long, such as 10m; the fault that is under way then is brought to its end
+    /// How long to run, such as 10m; a fault in progress runs to completion
     #[arg(long = "for", default_value = "10m", value_name = "DURATION")]
     length: TimeSpan,
-    /// The first number of the faults' sequence; a new one if absent
+    /// Seed for the sequence of faults (default: random)
     #[arg(long)]
     seed: Option<u64>,
-    /// The nodes of the fleet
+    /// Number of nodes in the fleet
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(3..=9))]
     nodes: u8,
 }
 
-/// What has happened so far.
+/// The totals of the run so far.
 #[derive(Debug, Default)]
 struct Tally {
     faults: usize,
@@ -46,6 +46,7 @@ struct Tally {
     acknowledged: usize,
     requests: u64,
     lost: u64,
+    /// The faults, keyed by the time that the fleet took to recover.
     settled: BTreeMap<Duration, String>,
 }
 
@@ -54,24 +55,24 @@ impl Tally {
         self.faults += 1;
         self.violations += verdict.violations().len();
         self.acknowledged += verdict.writes.acknowledged;
-        self.requests += verdict.traffic.values().map(|one| one.sent).sum::<u64>();
+        self.requests += verdict.traffic.values().map(|outcome| outcome.sent).sum::<u64>();
         self.lost += verdict.traffic.values().map(Outcome::failed).sum::<u64>();
-        if let Ok(took) = &verdict.settled {
-            self.settled.insert(*took, verdict.fault.clone());
+        if let Ok(elapsed) = &verdict.settled {
+            self.settled.insert(*elapsed, verdict.fault.clone());
         }
     }
 
     fn print(&self, seed: u64) {
         let times: Vec<_> = self.settled.keys().collect();
-        let middle = times.get(times.len() / 2).copied().copied();
+        let median = times.get(times.len() / 2).copied().copied();
         println!(
             "seed {seed}: {} faults, {} violations; {} writes acknowledged; {} requests, {} lost on faulty HAProxies",
             self.faults, self.violations, self.acknowledged, self.requests, self.lost
         );
-        if let (Some(middle), Some((longest, fault))) = (middle, self.settled.last_key_value()) {
+        if let (Some(median), Some((longest, fault))) = (median, self.settled.last_key_value()) {
             println!(
                 "recovery time: median {:.1} s, max {:.1} s, after: {fault}",
-                middle.as_secs_f64(),
+                median.as_secs_f64(),
                 longest.as_secs_f64()
             );
         }
@@ -88,7 +89,7 @@ fn main() -> ExitCode {
         "seed {seed}, {} nodes, for {}",
         arguments.nodes, arguments.length
     );
-    let (begun, mut random, mut tally) = (
+    let (started, mut rng, mut totals) = (
         Instant::now(),
         StdRng::seed_from_u64(seed),
         Tally::default(),
@@ -99,14 +100,14 @@ fn main() -> ExitCode {
         fleet = fleet.breakable_disks();
     }
     let trial = Trial::of(fleet.start());
-    while begun.elapsed() < arguments.length.duration() {
+    while started.elapsed() < arguments.length.duration() {
         let nodes = usize::from(arguments.nodes);
-        let mut fault = fault::random(&mut random, nodes, has_breakable_disks);
-        println!("{:>6.0?} s  {fault} …", begun.elapsed().as_secs());
+        let mut fault = fault::random(&mut rng, nodes, has_breakable_disks);
+        println!("{:>6.0?} s  {fault} …", started.elapsed().as_secs());
         let Ok(verdict) = catch_unwind(AssertUnwindSafe(|| trial.suffer(&mut *fault))) else {
-            // What it says is on standard error.
-            tally.faults += 1;
-            tally.violations += 1;
+            // The panic message is already on standard error.
+            totals.faults += 1;
+            totals.violations += 1;
             println!("          VIOLATION: the fleet did not recover from {fault}");
             break;
         };
@@ -114,13 +115,13 @@ fn main() -> ExitCode {
         for violation in verdict.violations() {
             println!("          VIOLATION: {violation}");
         }
-        tally.count(&verdict);
+        totals.count(&verdict);
         if verdict.settled.is_err() {
             break;
         }
     }
-    tally.print(seed);
-    if tally.violations == 0 {
+    totals.print(seed);
+    if totals.violations == 0 {
         ExitCode::SUCCESS
     } else {
         println!("to reproduce: make soak FOR={} SEED={seed}", arguments.length);

@@ -1,5 +1,4 @@
-//! How long `hafleet check rolling-restart` takes over real nodes with real HAProxies, from the start of the command to
-//! its end, and how large the answer is.
+//! The duration and response size of `hafleet check rolling-restart` against real agents and HAProxies.
 
 use std::fmt::Write as _;
 use std::process::{Command, Stdio};
@@ -12,16 +11,15 @@ use hafleet_tests::{Fleet, wait_for};
 use crate::figure::{Figure, percentile_ms, progress};
 use crate::neighbours;
 
-/// How long the fleet may take until all servers are seen up.
+/// How long to wait until all nodes report all servers as up.
 const LIMIT: Duration = Duration::from_secs(300);
 
-/// How large a fleet is asked.
 pub(super) struct Size {
     pub(super) nodes: u8,
     pub(super) servers: usize,
 }
 
-/// A backend of so many servers, all of which are `server` and are checked now and then.
+/// Returns a spec with `servers` health-checked servers that all point to `server`.
 pub(crate) fn spec(server: &Backend, servers: usize) -> String {
     let mut text = String::from(
         "version: 1\nfrontends:\n  - name: web\n    binds:\n      - { address: node, port: 8080 }\n    default_backend: app\n\
@@ -38,18 +36,18 @@ pub(crate) fn spec(server: &Backend, servers: usize) -> String {
     text
 }
 
-/// Asks again and again; each answer has to come within `limit_ms`.
+/// Runs the check `rounds` times. `limit_ms` is the limit for the p99.
 pub(super) fn measure(size: &Size, rounds: u32, limit_ms: f64) -> Vec<Figure> {
     let Size { nodes, servers } = size;
     eprintln!("checking {nodes} nodes with {servers} servers each");
-    let name = |what: &str| format!("{what} over {nodes} nodes with {servers} servers each");
-    let time = name("check rolling-restart, p99");
+    let name = |label: &str| format!("{label} over {nodes} nodes with {servers} servers each");
+    let latency_name = name("check rolling-restart, p99");
     if let Some(remedy) = neighbours::remedy_for(*nodes) {
-        return vec![Figure::missing(&time, "ms", &remedy)];
+        return vec![Figure::missing(&latency_name, "ms", &remedy)];
     }
     let fleet = Fleet::builder().nodes(*nodes).start();
-    let listening = fleet.start_servers([8101]);
-    let server = listening.first().expect("a server");
+    let backends = fleet.start_servers([8101]);
+    let server = backends.first().expect("a server");
     fleet.apply_everywhere(1, &spec(server, *servers));
     wait_for("all servers are up on all nodes", LIMIT, || {
         let finished = fleet.client_of(1).run(&["check", "rolling-restart", "app"]);
@@ -64,13 +62,13 @@ pub(super) fn measure(size: &Size, rounds: u32, limit_ms: f64) -> Vec<Figure> {
         times.push(ask(&fleet));
         progress("check rolling-restart", round, rounds, "passed");
     }
-    let answer = fleet
+    let output = fleet
         .client_of(1)
         .run(&["check", "rolling-restart", "app", "--output", "json"])
         .expect_code(0);
-    let kilobytes = Duration::from_micros(answer.stdout.len() as u64).as_secs_f64() * 1e3;
+    let kilobytes = Duration::from_micros(output.stdout.len() as u64).as_secs_f64() * 1e3;
     vec![
-        Figure::under(&time, percentile_ms(&times, 99), "ms", limit_ms).beside(format!(
+        Figure::under(&latency_name, percentile_ms(&times, 99), "ms", limit_ms).beside(format!(
             "{rounds} rounds, the whole command; median {:.0} ms",
             percentile_ms(&times, 50)
         )),
@@ -78,7 +76,7 @@ pub(super) fn measure(size: &Size, rounds: u32, limit_ms: f64) -> Vec<Figure> {
     ]
 }
 
-/// One question, from the start of the command to its end.
+/// Runs the check once, and returns the duration of the whole command.
 fn ask(fleet: &Fleet) -> Duration {
     let client = fleet.client_of(1);
     let mut command = Command::new(hafleet());
@@ -90,10 +88,10 @@ fn ask(fleet: &Fleet) -> Duration {
         command.arg("--identity").arg(identity);
     }
     command.stdout(Stdio::null()).stderr(Stdio::null());
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut child = fleet.outside().spawn(&mut command);
     let status = child.wait().expect("the command exits");
-    let took = begun.elapsed();
+    let elapsed = started.elapsed();
     assert!(status.success(), "the check failed: {status}");
-    took
+    elapsed
 }

@@ -1,4 +1,4 @@
-//! Questions over all load balancers: how long an answer takes, how large it is, and what reading a page costs.
+//! Checks and queries: their latency and response size, and the time to parse a statistics page.
 
 mod asked;
 mod page;
@@ -7,25 +7,25 @@ pub(crate) use asked::spec;
 
 use crate::figure::Figure;
 
-/// Measures all; `rounds` gives how often something is done, by how often it is done in full.
-pub(crate) fn measure(rounds: impl Fn(u32) -> u32) -> Vec<Figure> {
+/// Runs the group. `scale` maps a full round count to the count for this run.
+pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Figure> {
     [
-        page::measure(rounds(100)),
+        page::measure(scale(100)),
         asked::measure(
             &asked::Size {
                 nodes: 3,
                 servers: 1_000,
             },
-            rounds(200),
+            scale(200),
             100.0,
         ),
         asked::measure(
-            // A quick look takes fewer nodes too.
+            // A quick run also uses fewer nodes.
             &asked::Size {
-                nodes: u8::try_from(rounds(50)).unwrap_or(50).max(2),
+                nodes: u8::try_from(scale(50)).unwrap_or(50).max(2),
                 servers: 200,
             },
-            rounds(100),
+            scale(100),
             500.0,
         ),
     ]

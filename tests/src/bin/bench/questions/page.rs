@@ -1,4 +1,4 @@
-//! What reading a statistics page costs.
+//! The time to parse HAProxy's CSV statistics page.
 
 use std::fmt::Write as _;
 use std::time::Instant;
@@ -9,14 +9,14 @@ use crate::figure::{Figure, percentile_ms, progress};
 
 const ROWS: usize = 10_000;
 
-/// All columns that a version of HAProxy has.
+/// Returns a header line with the columns of all HAProxy versions.
 fn header() -> String {
     let names = hafleet_query::columns::COLUMNS.iter();
     let names: Vec<_> = names.map(|column| column.name).collect();
     format!("# {},\n", names.join(","))
 }
 
-/// A page of so many servers, in which the columns have values as HAProxy has them.
+/// Returns a page of [`ROWS`] servers with realistic values.
 fn page() -> String {
     let mut text = header();
     for row in 0..ROWS {
@@ -42,15 +42,15 @@ fn page() -> String {
     text
 }
 
-/// Reads the page again and again.
+/// Parses the page `rounds` times.
 pub(super) fn measure(rounds: u32) -> Vec<Figure> {
     let page = page();
     let mut times = Vec::new();
     for round in 1..=rounds {
-        let begun = Instant::now();
-        let read = Statistics::parse(&page).expect("the page is valid");
-        let rows = read.of(RowKind::Server).count();
-        times.push(begun.elapsed());
+        let started = Instant::now();
+        let statistics = Statistics::parse(&page).expect("the page is valid");
+        let rows = statistics.of(RowKind::Server).count();
+        times.push(started.elapsed());
         assert_eq!(rows, ROWS, "all rows are parsed");
         progress("statistics page", round, rounds, "parsed");
     }
@@ -58,6 +58,6 @@ pub(super) fn measure(rounds: u32) -> Vec<Figure> {
         format!("parse a statistics page of {ROWS} rows, p99"),
         page.len(),
     );
-    let figure = Figure::under(&name, percentile_ms(&times, 99), "ms", 30.0);
-    vec![figure.beside(format!("{rounds} rounds, {size} bytes"))]
+    let result = Figure::under(&name, percentile_ms(&times, 99), "ms", 30.0);
+    vec![result.beside(format!("{rounds} rounds, {size} bytes"))]
 }

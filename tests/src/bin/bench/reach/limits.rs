@@ -1,4 +1,4 @@
-//! A rate limit that counts over the fleet, and a client who asks one load balancer after the other.
+//! The accuracy of a fleet-wide rate limit for one client that sends requests round-robin to all nodes.
 
 use hafleet_tests::Fleet;
 

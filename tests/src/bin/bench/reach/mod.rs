@@ -1,4 +1,4 @@
-//! What one command or one line of a spec does on all load balancers at once.
+//! Client blocking, fleet-wide rate limits and routing tests.
 
 mod blocks;
 mod limits;
@@ -6,10 +6,10 @@ mod routes;
 
 use crate::figure::{Figure, told};
 
-/// Measures; `rounds` gives how often something is done, by how often it is done in full.
-pub(crate) fn measure(rounds: impl Fn(u32) -> u32) -> Vec<Figure> {
-    let mut figures = told(blocks::measure(&rounds));
-    figures.extend(told(limits::measure()));
-    figures.extend(told(routes::measure(&rounds)));
-    figures
+/// Runs the group. `scale` maps a full round count to the count for this run.
+pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Figure> {
+    let mut results = told(blocks::measure(&scale));
+    results.extend(told(limits::measure()));
+    results.extend(told(routes::measure(&scale)));
+    results
 }

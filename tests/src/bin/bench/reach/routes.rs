@@ -1,4 +1,4 @@
-//! What tests of routes cost who applies a spec with them.
+//! The time that routing tests add to changes of the spec.
 
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
@@ -9,14 +9,14 @@ use hafleet_tests::certificate::Certificate;
 use crate::change;
 use crate::figure::Figure;
 
-/// Backends, each with a route and a test of it.
+/// The number of backends, each with a route and a routing test.
 const COUNT: usize = 1_000;
 
-pub(crate) fn measure(rounds: impl Fn(u32) -> u32) -> Vec<Figure> {
-    vec![added_to_apply(), one_server_more(rounds(100))]
+pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Figure> {
+    vec![added_to_apply(), one_server_more(scale(100))]
 }
 
-/// Tests are no part of a change of servers alone.
+/// Measures adding a server to a spec with routing tests. A change that affects only servers should skip the tests.
 fn one_server_more(rounds: u32) -> Figure {
     let fleet = Fleet::builder().nodes(1).start();
     let mut text = change::spec(&fleet, COUNT, 0);
@@ -33,20 +33,20 @@ fn one_server_more(rounds: u32) -> Figure {
 fn added_to_apply() -> Figure {
     let fleet = Fleet::builder().nodes(1).start();
     let directory = fleet.scratch().directory("tests-of-routes");
-    let made = Certificate::make(directory, "www.example.com", "ec:prime256v1");
-    let [certificate, key] = ["cert.pem", "key.pem"].map(|name| made.file(name));
-    let put = ["certificate", "put", "www.pem", &certificate, &key];
-    fleet.client().run(&put).expect_code(0);
+    let generated = Certificate::make(directory, "www.example.com", "ec:prime256v1");
+    let [certificate, key] = ["cert.pem", "key.pem"].map(|name| generated.file(name));
+    let put_command = ["certificate", "put", "www.pem", &certificate, &key];
+    fleet.client().run(&put_command).expect_code(0);
     let apply = |marker: &str, arguments: &[&str]| -> Duration {
-        let begun = Instant::now();
+        let started = Instant::now();
         let applied = fleet.client().apply(&spec(marker), arguments);
         applied.expect_code(0);
-        begun.elapsed()
+        started.elapsed()
     };
     apply("first", &["--without-tests", "--wait", "60s"]);
-    let without = apply("second", &["--without-tests"]);
-    let with = apply("third", &[]);
-    let added = with.saturating_sub(without).as_secs_f64();
+    let without_tests = apply("second", &["--without-tests"]);
+    let with_tests = apply("third", &[]);
+    let added = with_tests.saturating_sub(without_tests).as_secs_f64();
     let name = "time added to apply by 1,000 routing tests, half over TLS";
     Figure::under(name, added, "s", 2.0)
 }
@@ -71,11 +71,11 @@ fn spec(marker: &str) -> String {
     }
     line("tests:".to_owned());
     for number in 0..COUNT {
-        let place = match number % 2 {
+        let listener = match number % 2 {
             0 => ("http", 8080),
             _ => ("https", 8443),
         };
-        let (scheme, port) = place;
+        let (scheme, port) = listener;
         line(format!(
             "  - {{url: '{scheme}://s{number}.test:{port}/', backend: b{number}}}"
         ));

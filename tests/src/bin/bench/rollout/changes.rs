@@ -1,12 +1,13 @@
-//! Bad and good changes of the shop's spec. HAProxy accepts all of them.
+//! Bad and good changes to the shop's spec. HAProxy accepts all of them.
 
 use super::shop::{SERVERS, port};
 
-/// What a bad change does to clients.
+/// The effect of a bad change on clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Harm {
     /// Every request to a service, or every TLS or TCP connection, fails.
     Total,
+    /// Only some requests fail.
     Partial,
     /// Every request to the site with 2% of the traffic fails.
     SmallSite,
@@ -87,7 +88,7 @@ pub(super) const BAD: [(&str, Harm, Edit); 18] = [
     }),
 ];
 
-/// Each is applied to the original spec, so it also reverts the one before.
+/// Each change is applied to the original spec, so it also reverts the previous change.
 pub(super) const GOOD: [(&str, Edit); 11] = [
     ("a renamed frontend", |spec| {
         spec.replace("name: web", "name: edge")

@@ -23,7 +23,7 @@ const TIMEOUT: Duration = Duration::from_secs(4);
 /// The name that certificates must have.
 pub(super) const NAME: &str = "shop.test";
 
-/// A request and the status that it must get.
+/// A request and its expected status.
 pub(super) struct Request {
     pub(super) port: u16,
     pub(super) trust: Option<WebTrust>,
@@ -32,7 +32,7 @@ pub(super) struct Request {
     pub(super) status: &'static str,
 }
 
-/// The number of lost requests, by node and by what they got instead.
+/// The number of lost requests, by node and by actual status line or error.
 pub(super) type Losses = BTreeMap<(usize, String), u64>;
 
 /// Sends requests until it is dropped.
@@ -43,7 +43,8 @@ pub(super) struct Clients {
 }
 
 impl Clients {
-    /// Starts traffic to `nodes`. `choose` gets the elapsed seconds and the node for each slot.
+    /// Starts traffic to `nodes`. For each slot and node, `choose` receives the elapsed seconds and the node, and may
+    /// return a request.
     pub(super) fn start(
         fleet: &Fleet,
         nodes: &[usize],
@@ -127,7 +128,7 @@ async fn run(
     }
 }
 
-/// The first line of the answer; none where there is no whole one.
+/// Sends `request`, and returns the status line, or `None` if the response is incomplete.
 async fn ask(address: SocketAddr, trust: Option<WebTrust>, request: &str) -> Option<String> {
     let stream = TcpStream::connect(address).await.ok()?;
     match trust {
@@ -141,8 +142,8 @@ async fn converse(
     request: &str,
 ) -> Option<String> {
     stream.write_all(request.as_bytes()).await.ok()?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.ok()?;
-    let (head, _) = answer.split_once("\r\n\r\n")?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.ok()?;
+    let (head, _) = response.split_once("\r\n\r\n")?;
     head.lines().next().map(str::to_owned)
 }

@@ -1,4 +1,4 @@
-//! What it costs to watch a trial.
+//! The CPU cost of analysing a canary.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -10,21 +10,20 @@ use super::shop::{MARKER, PORTS};
 use crate::figure::Figure;
 use crate::reloads::pass;
 
-/// For so long it is measured, and before that nothing happens.
 const WATCHED: Duration = Duration::from_secs(20);
 const SETTLES: Duration = Duration::from_secs(5);
-/// Rows of HAProxy's statistics.
+/// The sizes of HAProxy's statistics page in rows, each with its limit as a percentage of one core.
 const ROWS: [(usize, Option<f64>); 2] = [(20, Some(1.0)), (500, None)];
 
-/// Measures the processor time that a trial takes while no client comes.
+/// Measures the CPU usage that a canary adds in a fleet without clients.
 pub(super) fn measure(fleet: &Fleet) -> Vec<Figure> {
-    let mut figures = Vec::new();
+    let mut results = Vec::new();
     for (rows, limit) in ROWS {
         eprintln!("measuring the cost of a canary with {rows} statistics rows for {WATCHED:?}");
         fleet.apply_everywhere(1, &spec(rows, "before"));
         let leader = fleet.leader();
         let canary = fleet.but(&[leader])[0];
-        let used = || {
+        let measure_cpu = || {
             pass(SETTLES);
             let processes = [
                 fleet.node(leader).agent_process(),
@@ -34,38 +33,38 @@ pub(super) fn measure(fleet: &Fleet) -> Vec<Figure> {
             let before = processes.each_ref().map(Process::processor_time);
             pass(WATCHED);
             let after = processes.each_ref().map(Process::processor_time);
-            let share = |number: usize| {
-                (after[number].as_secs_f64() - before[number].as_secs_f64()) / WATCHED.as_secs_f64()
+            let utilization = |index: usize| {
+                (after[index].as_secs_f64() - before[index].as_secs_f64()) / WATCHED.as_secs_f64()
             };
-            [0, 1, 2].map(|number| share(number) * 100.0)
+            [0, 1, 2].map(|index| utilization(index) * 100.0)
         };
-        let alone = used();
-        let words = ["--nodes", fleet.node(canary).id()];
+        let without_canary = measure_cpu();
+        let arguments = ["--nodes", fleet.node(canary).id()];
         fleet
             .client()
-            .apply(&spec(rows, "after"), &words)
+            .apply(&spec(rows, "after"), &arguments)
             .expect_code(0);
-        let tried = used();
+        let with_canary = measure_cpu();
         fleet.client().run(&["rollout", "abort"]).expect_code(0);
-        let whose = [
+        let process_names = [
             "the leader's agent",
             "a canary's agent",
             "a canary's HAProxy",
         ];
-        for (number, whose) in whose.into_iter().enumerate() {
-            let name = format!("canary with {rows} statistics rows, CPU of {whose}");
-            let (more, unit) = (tried[number] - alone[number], "% of a core");
-            let figure = match limit {
-                Some(limit) => Figure::under(&name, more, unit, limit),
-                None => Figure::plain(&name, more, unit),
+        for (index, process_name) in process_names.into_iter().enumerate() {
+            let name = format!("canary with {rows} statistics rows, CPU of {process_name}");
+            let (added, unit) = (with_canary[index] - without_canary[index], "% of a core");
+            let result = match limit {
+                Some(limit) => Figure::under(&name, added, unit, limit),
+                None => Figure::plain(&name, added, unit),
             };
-            figures.push(figure.beside(format!("{:.1} without a canary", alone[number])));
+            results.push(result.beside(format!("{:.1} without a canary", without_canary[index])));
         }
     }
-    figures
+    results
 }
 
-/// A spec for which HAProxy lists so many rows.
+/// Returns a spec whose statistics page has `rows` rows.
 fn spec(rows: usize, marker: &str) -> String {
     let port = PORTS[0];
     let mut text = format!(

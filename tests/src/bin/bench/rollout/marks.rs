@@ -14,7 +14,7 @@ use crate::change::runtime;
 
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// The times at which a node began to show another marker.
+/// The times at which a node started to serve a different marker.
 type Changes = Arc<Mutex<Vec<(Instant, String)>>>;
 
 /// Polls all load balancers until it is dropped.
@@ -26,14 +26,14 @@ pub(super) struct Marks {
 impl Marks {
     pub(super) fn start(fleet: &Fleet) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        let watch = |number: usize| {
+        let spawn_poller = |number: usize| {
             let address = (fleet.node(number).address(), PORTS[2]).into();
             let (stop, changes) = (Arc::clone(&stop), Changes::default());
             let shared = Arc::clone(&changes);
             let poll = async move {
                 while !stop.load(Ordering::Relaxed) {
-                    let answer = ask(address, "/", Duration::from_secs(1)).await.ok();
-                    if let Some(marker) = answer.as_ref().and_then(|one| one.header(MARKER)) {
+                    let response = ask(address, "/", Duration::from_secs(1)).await.ok();
+                    if let Some(marker) = response.as_ref().and_then(|response| response.header(MARKER)) {
                         let mut changes = locked(&shared);
                         if changes.last().is_none_or(|(_, last)| last != marker) {
                             changes.push((Instant::now(), marker.to_owned()));
@@ -47,14 +47,14 @@ impl Marks {
                 fleet.outside().thread(move || runtime().block_on(poll)),
             )
         };
-        let nodes = fleet.numbers().into_iter().map(watch).collect();
+        let nodes = fleet.numbers().into_iter().map(spawn_poller).collect();
         Self { stop, nodes }
     }
 
     /// Returns when node `number` first ran the spec with `marker`, and when it next ran another one.
     pub(super) fn first_run(&self, number: usize, marker: &str) -> Option<(Instant, Instant)> {
         let changes = locked(&self.nodes[number - 1].0);
-        let index = changes.iter().position(|(_, one)| one == marker)?;
+        let index = changes.iter().position(|(_, recorded)| recorded == marker)?;
         let end = changes
             .get(index + 1)
             .map_or_else(Instant::now, |(at, _)| *at);

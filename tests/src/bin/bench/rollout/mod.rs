@@ -26,35 +26,36 @@ const WARM_UP: Duration = Duration::from_secs(25);
 /// The number of nodes, and whether only the leader has clients.
 const TOPOLOGIES: [(u8, bool); 2] = [(3, false), (2, true)];
 
-/// Measures the parts with `part` in their names. `rounds` scales the number of repetitions.
-pub(crate) fn measure(rounds: impl Fn(u32) -> u32, part: &str) -> Vec<Figure> {
-    let is_wanted = |name: &str| part.split(',').any(|part| name.contains(part));
-    let (bad_runs, good_runs, replays) = (rounds(3 * BAD.len() as u32), rounds(10), rounds(4_000));
-    let recorded = Duration::from_secs(rounds(1_800).max(400).into());
-    let mut figures = std::thread::scope(|scope| {
+/// Runs the parts whose names contain any comma-separated item of `part`. `scale` maps a full round count to the count
+/// for this run.
+pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Figure> {
+    let is_selected = |name: &str| part.split(',').any(|part| name.contains(part));
+    let (bad_runs, good_runs, replays) = (scale(3 * BAD.len() as u32), scale(10), scale(4_000));
+    let recording_length = Duration::from_secs(scale(1_800).max(400).into());
+    let mut results = std::thread::scope(|scope| {
         let parts = [
-            is_wanted("bad").then(|| scope.spawn(|| bad(bad_runs))),
+            is_selected("bad").then(|| scope.spawn(|| bad(bad_runs))),
             // Twenty changes are few already, so a quick run keeps them all.
-            is_wanted("good").then(|| scope.spawn(|| good(good_runs.max(10)))),
-            is_wanted("replay").then(|| scope.spawn(|| replay::measure(recorded, replays))),
+            is_selected("good").then(|| scope.spawn(|| good(good_runs.max(10)))),
+            is_selected("replay").then(|| scope.spawn(|| replay::measure(recording_length, replays))),
         ];
         let parts = parts.into_iter().flatten();
         Vec::from_iter(parts.flat_map(|part| told(part.join().expect("the benchmark thread does not panic"))))
     });
-    if is_wanted("waves") || is_wanted("cost") {
+    if is_selected("waves") || is_selected("cost") {
         let shop = Shop::start(10, "");
-        if is_wanted("waves") {
+        if is_selected("waves") {
             let _clients = shop.clients(&shop.fleet.numbers());
-            figures.extend(told(waves::measure(&shop.fleet)));
+            results.extend(told(waves::measure(&shop.fleet)));
         }
-        if is_wanted("cost") {
-            figures.extend(told(cost::measure(&shop.fleet)));
+        if is_selected("cost") {
+            results.extend(told(cost::measure(&shop.fleet)));
         }
     }
-    figures
+    results
 }
 
-/// Runs `measure` on a fleet of each topology, and returns all results. It gets the index of the topology.
+/// Runs `measure` on a fleet of each topology, passing the topology's index, and returns all results.
 fn on_each_topology<T: Send>(measure: impl Fn(&Shop, Clients, usize) -> Vec<T> + Sync) -> Vec<T> {
     let run = |index: usize| {
         let (nodes, is_pair) = TOPOLOGIES[index];
@@ -79,7 +80,7 @@ struct BadRun {
     harm: Harm,
     /// The command exited with status 1, and clients were served again.
     was_rolled_back: bool,
-    /// The longest time for which any node first ran the spec.
+    /// The longest time that any node ran the spec before its first rollback.
     exposure: Duration,
     lost: u64,
     /// Requests lost on nodes that never ran the spec.
@@ -88,23 +89,23 @@ struct BadRun {
 
 fn bad(runs: u32) -> Vec<Figure> {
     let runs = on_each_topology(|shop, clients, topology| {
-        let marks = Marks::start(&shop.fleet);
+        let markers = Marks::start(&shop.fleet);
         pass(Duration::from_secs(5));
-        let runs = (0..runs as usize).map(|run| bad_run(shop, &clients, &marks, (run, topology)));
+        let runs = (0..runs as usize).map(|run| bad_run(shop, &clients, &markers, (run, topology)));
         runs.collect()
     });
     let missed = runs.iter().filter(|run| !run.was_rolled_back);
     let missed: Vec<_> = missed.map(|run| run.name.as_str()).collect();
-    let share = 100.0 * (1.0 - missed.len() as f64 / runs.len() as f64);
-    let exposure = |harms: &[Harm], percentile| {
-        let runs = runs.iter().filter(|run| harms.contains(&run.harm));
+    let detected_percent = 100.0 * (1.0 - missed.len() as f64 / runs.len() as f64);
+    let exposure = |impacts: &[Harm], percentile| {
+        let runs = runs.iter().filter(|run| impacts.contains(&run.harm));
         percentile_ms(&Vec::from_iter(runs.map(|run| run.exposure)), percentile) / 1000.0
     };
     let total = [Harm::Total, Harm::Direct];
     let lost = runs.iter().map(|run| run.lost).sum::<u64>();
     let lost_elsewhere = runs.iter().map(|run| run.lost_elsewhere).sum();
     vec![
-        Figure::over("bad changes rolled back", share, "%", 98.0)
+        Figure::over("bad changes rolled back", detected_percent, "%", 98.0)
             .beside(format!("of {}; missed: {missed:?}", runs.len())),
         Figure::under(
             "first rollback when all requests fail, p95",
@@ -142,14 +143,14 @@ fn bad(runs: u32) -> Vec<Figure> {
 fn bad_run(
     shop: &Shop,
     clients: &Clients,
-    marks: &Marks,
+    markers: &Marks,
     (run, topology): (usize, usize),
 ) -> BadRun {
     let (fleet, marker) = (&shop.fleet, format!("bad{run}"));
-    let (name, harm, edit) = BAD[run % BAD.len()];
+    let (name, impact, edit) = BAD[run % BAD.len()];
     let original = shop::spec(fleet, &marker);
     assert_ne!(edit(&original), original, "{name} changes nothing");
-    let options: &[&str] = match harm {
+    let options: &[&str] = match impact {
         Harm::Direct => &["--yes", "--wait", "3m", "--now", "--rollback-on-failure"],
         _ => &["--yes", "--wait", "3m"],
     };
@@ -169,15 +170,15 @@ fn bad_run(
         pass(WARM_UP);
         clients.take_losses();
     }
-    let ran = |number: usize| marks.first_run(number, &marker);
-    let exposures = fleet.numbers().into_iter().filter_map(ran);
+    let first_run = |number: usize| markers.first_run(number, &marker);
+    let exposures = fleet.numbers().into_iter().filter_map(first_run);
     let exposure = exposures.map(|(start, end)| end - start).max();
     let elsewhere = losses
         .iter()
-        .filter(|((number, _), _)| ran(*number).is_none());
+        .filter(|((number, _), _)| first_run(*number).is_none());
     let result = BadRun {
         name: format!("{name} on {} nodes", TOPOLOGIES[topology].0),
-        harm,
+        harm: impact,
         was_rolled_back,
         exposure: exposure.unwrap_or(applied.took),
         lost: losses.values().chain(later.values()).sum(),
@@ -198,7 +199,7 @@ fn good(runs: u32) -> Vec<Figure> {
     let runs = on_each_topology(|shop, clients, topology| {
         let mut clients = Some(clients);
         let run = |run: u32| {
-            // The last change meets an idle fleet.
+            // The last change is applied to an idle fleet.
             if clients.take_if(|_| run + 1 == runs).is_some() {
                 pass(WARM_UP);
             }
@@ -213,10 +214,10 @@ fn good(runs: u32) -> Vec<Figure> {
                 .map(Clients::take_losses)
                 .unwrap_or_default();
             let was_retried = applied.stderr.contains("until a retry");
-            let shown = applied.stderr.lines().filter(|line| line.contains("retry"));
-            let shown = Vec::from_iter(shown.chain(applied.stderr.lines().last()));
+            let log_lines = applied.stderr.lines().filter(|line| line.contains("retry"));
+            let log_lines = Vec::from_iter(log_lines.chain(applied.stderr.lines().last()));
             eprintln!(
-                "good change, {name}: {:.0?}, lost {losses:?}: {shown:?}",
+                "good change, {name}: {:.0?}, lost {losses:?}: {log_lines:?}",
                 applied.took
             );
             (

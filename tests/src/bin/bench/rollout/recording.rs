@@ -23,7 +23,7 @@ const RATE: f64 = 100.0;
 /// For each second: its time, and the statistics page of each node.
 pub(super) type Recording = Vec<(Duration, Vec<String>)>;
 
-/// Returns a spec whose backends all lead to one frontend on the loopback interface, which responds as the path says.
+/// Returns a spec whose backends all point to one loopback frontend, which chooses the status by path.
 pub(super) fn spec() -> String {
     let mut routes = String::new();
     let mut backends = String::new();
@@ -52,7 +52,8 @@ frontends:
     )
 }
 
-/// Returns the generator of an episode that is in progress. One happens in every `period` seconds, and lasts 5 to 60 seconds.
+/// Returns a random generator for the episode in progress at `seconds`, if any. Each `period` has one episode of 5 to
+/// 60 seconds.
 fn episode(stream: usize, period: f64, seconds: f64) -> Option<StdRng> {
     let mut rng = StdRng::seed_from_u64(((stream as u64) << 32) + (seconds / period) as u64);
     let (start, length) = (
@@ -64,7 +65,7 @@ fn episode(stream: usize, period: f64, seconds: f64) -> Option<StdRng> {
         .then_some(rng)
 }
 
-/// Traffic during one second: the rate and the error share of each backend.
+/// Returns the request rate and error ratio of each backend at `seconds`.
 fn backends_at(seconds: f64) -> Vec<(f64, f64)> {
     let harmonic: f64 = (1..=BACKENDS).map(|rank| 1.0 / rank as f64).sum();
     let backend = |index: usize| {
@@ -135,12 +136,12 @@ pub(super) fn obtain(length: Duration) -> Recording {
     let fleet = Fleet::builder().nodes(NODES as u8).start();
     fleet.apply_everywhere(1, &spec());
     let _clients = Clients::start(&fleet, &fleet.numbers(), traffic());
-    let homes = fleet
+    let run_dirs = fleet
         .numbers()
         .into_iter()
         .map(|number| fleet.node(number).settings().home.join("run"));
-    let sockets: Vec<_> = homes
-        .map(|home| RuntimeSocket::new(newest(&home)))
+    let sockets: Vec<_> = run_dirs
+        .map(|run_dir| RuntimeSocket::new(newest(&run_dir)))
         .collect();
     let recording = runtime().block_on(record(&sockets, length));
     if let Some(path) = path {

@@ -17,10 +17,11 @@ use rand::{RngExt as _, SeedableRng as _};
 use super::recording::{self, NODES};
 use crate::figure::Figure;
 
-/// The seconds of history before a replay, at least and at most, and the seconds that are left for it.
+/// The minimum and maximum seconds of history before a replay.
 const HISTORY: (usize, usize) = (60, 600);
+/// The seconds of the recording that are reserved for the replay itself.
 const LONGEST: usize = 300;
-/// Agents sample this often while nothing changes.
+/// The agents' sampling interval in seconds while nothing changes.
 const IDLE_INTERVAL: usize = 5;
 
 struct Replay {
@@ -58,13 +59,13 @@ pub(super) fn measure(length: Duration, replays: u32) -> Vec<Figure> {
     let outcomes: Vec<_> = (0..replays).map(|seed| replay.run(seed.into())).collect();
     let failures: Vec<_> = outcomes
         .iter()
-        .filter_map(|one| one.failure.as_ref())
+        .filter_map(|outcome| outcome.failure.as_ref())
         .collect();
     for failure in failures.iter().take(30) {
         eprintln!("a replay failed: {failure}");
     }
     let percent = |count: usize| 100.0 * count as f64 / f64::from(replays);
-    let retried = outcomes.iter().filter(|one| one.was_retried).count();
+    let retried = outcomes.iter().filter(|outcome| outcome.was_retried).count();
     let basis = format!("of {replays}, over {} s of counters", replay.samples.len());
     vec![
         Figure::under(
@@ -163,7 +164,7 @@ impl Replay {
             }
             let reports = monitors
                 .iter()
-                .map(|(node, one)| (&self.ids[*node], one.change_report()));
+                .map(|(node, monitor)| (&self.ids[*node], monitor.change_report()));
             if let Assessment::Done(end) =
                 combine(revision, &Vec::from_iter(reports), &BTreeSet::new())
             {

@@ -17,19 +17,18 @@ const SERVICES: u16 = SHARES.len() as u16;
 /// Requests per second to each load balancer.
 const RATE: u32 = 100;
 const TCP_PORT: u16 = 8082;
-/// Servers of each service.
+/// The number of servers per service.
 pub(super) const SERVERS: u16 = 8;
-/// Connections that a load balancer opens to a server at most. One server alone bears 20 requests a second from each.
+/// Each server's `maxconn`. It limits a single server to 20 requests per second from each load balancer.
 const CONNECTIONS: u16 = 2;
-/// For how many milliseconds a server thinks.
 const THINKS: u32 = 100;
 
-/// Where load balancers answer in clear text, over TLS, and with the marker of what they run.
+/// The load balancers' ports for plain HTTP, for TLS, and for the marker that identifies their current spec.
 pub(super) const PORTS: [u16; 3] = [8080, 8443, 8081];
-/// The header in which they do.
+/// The response header that carries the marker.
 pub(super) const MARKER: &str = "x-marker";
 
-/// The servers: an HAProxy of their own, which answers in their place. It ends when it is dropped.
+/// A separate HAProxy that emulates all servers. Dropping it kills the process.
 struct Application(Child);
 
 impl Drop for Application {
@@ -40,18 +39,18 @@ impl Drop for Application {
 }
 
 impl Application {
-    /// Starts all servers outside of the nodes. Those of the first service speak TLS.
+    /// Starts all servers in the outside namespace. The first service's servers use TLS.
     fn start(fleet: &Fleet, certificate: &Certificate) -> Self {
         let address = fleet.outside_address();
         let pem = fleet.scratch().file("application.pem", &certificate.pem());
-        let think = format!(
+        let delay_script = format!(
             "core.register_action('think', {{'http-req'}}, function() core.msleep({THINKS}) end)\n"
         );
-        let think = fleet.scratch().file("think.lua", &think);
+        let delay_script = fleet.scratch().file("think.lua", &delay_script);
         let mut text = format!(
             "global\n  nbthread 1\n  maxconn 5000\n  lua-load {}\ndefaults\n  mode http\n  timeout connect 5s\n  \
              timeout client 10s\n  timeout server 10s\n",
-            think.display()
+            delay_script.display()
         );
         for service in 0..SERVICES {
             let tls = match service {
@@ -74,12 +73,12 @@ impl Application {
         let mut command = Command::new("haproxy");
         command.args(["-db", "-f"]).arg(file).stdout(Stdio::null());
         let application = Self(fleet.outside().spawn(&mut command));
-        let listens = || {
+        let is_listening = || {
             let server = (address, port(SERVICES - 1, 0));
             let connected = fleet.outside().run(|| std::net::TcpStream::connect(server));
             connected.is_ok()
         };
-        wait_until("the application listens", PATIENCE, listens);
+        wait_until("the application listens", PATIENCE, is_listening);
         application
     }
 }
@@ -88,11 +87,11 @@ pub(super) fn port(service: u16, server: u16) -> u16 {
     8100 + service * 10 + server
 }
 
-/// The spec that serves all of it, whose load balancers say `marker`. Each has one thread: where cores are few, threads spin for each
-/// other's locks.
+/// Returns the shop's spec with `marker`. It configures one HAProxy thread, because threads spin on each other's locks
+/// on a machine with few cores.
 pub(super) fn spec(fleet: &Fleet, marker: &str) -> String {
     let address = fleet.outside_address();
-    let [plain, tls, marked] = PORTS;
+    let [plain, tls, marker_port] = PORTS;
     let mut text = format!(
         "version: 1
 global: {{threads: 1}}
@@ -117,7 +116,7 @@ frontends:
     line(format!(
         "    default_backend: rest
   - name: marker
-    binds: [{{address: node, port: {marked}}}]
+    binds: [{{address: node, port: {marker_port}}}]
     raw: [http-request return status 200 hdr {MARKER} {marker}]
 backends:
   - name: rest
@@ -164,17 +163,17 @@ impl Shop {
             let directory = fleet.scratch().directory(name);
             Certificate::make(directory, name, "ec:prime256v1")
         };
-        let (ours, other) = (certificate(NAME), certificate("other.test"));
-        for (name, certificate) in [("shop.pem", &ours), ("other.pem", &other)] {
+        let (shop_certificate, other_certificate) = (certificate(NAME), certificate("other.test"));
+        for (name, certificate) in [("shop.pem", &shop_certificate), ("other.pem", &other_certificate)] {
             let files = ["cert.pem", "chain.pem", "key.pem"].map(|file| certificate.file(file));
-            let words = ["certificate", "put", name, &files[0], &files[1], &files[2]];
-            fleet.client().run(&words).expect_code(0);
+            let arguments = ["certificate", "put", name, &files[0], &files[1], &files[2]];
+            fleet.client().run(&arguments).expect_code(0);
         }
-        let application = Application::start(&fleet, &ours);
+        let application = Application::start(&fleet, &shop_certificate);
         fleet.apply_everywhere(1, &(spec(&fleet, "old") + rollout));
         Self {
             _application: application,
-            trust: WebTrust::load(Some(ours.file("chain.pem").as_ref())).expect("the test CA loads"),
+            trust: WebTrust::load(Some(shop_certificate.file("chain.pem").as_ref())).expect("the test CA loads"),
             fleet,
         }
     }

@@ -1,4 +1,4 @@
-//! A good change that reaches all load balancers by itself, in waves.
+//! The duration and number of writes of a good change that rolls out automatically in waves.
 
 use std::time::{Duration, Instant};
 
@@ -11,49 +11,49 @@ use crate::figure::Figure;
 use crate::reloads::{count, pass};
 
 const SETTLE: u32 = 30;
-/// One load balancer, a quarter, all.
+/// The waves are one node, 25% and 100%.
 const WAVES: u32 = 3;
 
 pub(super) fn measure(fleet: &Fleet) -> Vec<Figure> {
-    let text = |marker: &str| {
+    let spec_with_waves = |marker: &str| {
         let rules = format!("rollout: {{waves: [1, 25%, 100%], settle: {SETTLE}s}}\n");
         spec(fleet, marker) + &rules
     };
-    let now = fleet
+    let direct_apply = fleet
         .client()
-        .apply(&text("before"), &["--now", "--wait", "30s"]);
-    now.expect_code(0);
+        .apply(&spec_with_waves("before"), &["--now", "--wait", "30s"]);
+    direct_apply.expect_code(0);
     eprintln!("a good change in {WAVES} waves of {SETTLE} s");
-    let marks = Marks::start(fleet);
+    let markers = Marks::start(fleet);
     pass(Duration::from_secs(10));
-    let (start, written) = (Instant::now(), writes(fleet));
-    let applied = fleet.client().apply(&text("after"), &["--wait", "5m"]);
+    let (start, override_writes) = (Instant::now(), writes(fleet));
+    let applied = fleet.client().apply(&spec_with_waves("after"), &["--wait", "5m"]);
     applied.expect_code(0);
-    let written = writes(fleet) - written;
-    let ran = fleet
+    let override_writes = writes(fleet) - override_writes;
+    let first_runs = fleet
         .numbers()
         .into_iter()
-        .map(|number| marks.first_run(number, "after"));
-    let last = ran.map(|ran| ran.map_or(f64::INFINITY, |(first, _)| (first - start).as_secs_f64()));
-    let last = last.fold(0.0, f64::max);
-    // What follows is applied to all at once again.
-    let now = fleet
+        .map(|number| markers.first_run(number, "after"));
+    let last_node_secs = first_runs.map(|first_runs| first_runs.map_or(f64::INFINITY, |(first, _)| (first - start).as_secs_f64()));
+    let last_node_secs = last_node_secs.fold(0.0, f64::max);
+    // Remove the rollout rules, so that later benchmarks apply to all nodes directly.
+    let direct_apply = fleet
         .client()
         .apply(&spec(fleet, "end"), &["--now", "--wait", "30s"]);
-    now.expect_code(0);
-    let (limit, most) = (f64::from(2 * SETTLE + 5), f64::from(WAVES + 1));
+    direct_apply.expect_code(0);
+    let (limit, write_limit) = (f64::from(2 * SETTLE + 5), f64::from(WAVES + 1));
     vec![
         Figure::under(
             "good change on all nodes, in waves",
-            last,
+            last_node_secs,
             "s",
             limit,
         ),
-        Figure::under("override writes per rollout", count(written), "", most),
+        Figure::under("override writes per rollout", count(override_writes), "", write_limit),
     ]
 }
 
-/// How often the overrides were written in this term.
+/// Returns the number of writes to the overrides in the current term.
 fn writes(fleet: &Fleet) -> u64 {
     let overrides = fleet.client().run(&["overrides", "--output", "json"]);
     let overrides: v1::ListOverridesResponse = overrides.expect_code(0).json();

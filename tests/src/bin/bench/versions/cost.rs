@@ -1,4 +1,4 @@
-//! What one server more costs: time, and the agent's memory.
+//! The latency of adding a server, and the agent's memory afterwards.
 
 use std::env;
 
@@ -9,13 +9,13 @@ use crate::change::{one_by_one, spec};
 use crate::figure::Figure;
 use crate::reloads::count;
 
-/// Servers, and the limits for them in milliseconds and megabytes.
+/// Server counts, each with its limits in milliseconds and megabytes.
 const SIZES: [(usize, f64, f64); 2] = [(1_000, 4.5, 25.0), (10_000, 14.0, 50.0)];
 
 pub(super) fn measure(rounds: u32) -> Vec<Figure> {
-    let mut figures = Vec::new();
+    let mut results = Vec::new();
     for (servers, time_limit, memory_limit) in SIZES {
-        let of = |fleet: Builder| {
+        let measure_with = |fleet: Builder| {
             let fleet = fleet.nodes(1).start();
             fleet.apply_everywhere(1, &spec(&fleet, servers, 0));
             let time = one_by_one(&fleet, &format!("{servers} servers"), rounds, time_limit);
@@ -23,14 +23,14 @@ pub(super) fn measure(rounds: u32) -> Vec<Figure> {
             let name = format!("{servers} servers: agent memory after adding {rounds}");
             [time, Figure::under(&name, memory, "MB", memory_limit)]
         };
-        let own = of(Fleet::builder());
-        let before = env::var_os("BASELINE").map(|program| {
+        let current = measure_with(Fleet::builder());
+        let baseline = env::var_os("BASELINE").map(|program| {
             let fleet = Fleet::builder();
-            let measured = of(fleet.settings(move |settings| settings.program = (&program).into()));
+            let measured = measure_with(fleet.settings(move |settings| settings.program = (&program).into()));
             measured
-                .map(|one| Figure::plain(&format!("{} with BASELINE", one.name), one.value, one.unit))
+                .map(|result| Figure::plain(&format!("{} with BASELINE", result.name), result.value, result.unit))
         });
-        figures.extend(own.into_iter().chain(before.into_iter().flatten()));
+        results.extend(current.into_iter().chain(baseline.into_iter().flatten()));
     }
-    figures
+    results
 }

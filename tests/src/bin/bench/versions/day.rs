@@ -1,4 +1,4 @@
-//! How many reloads a day's changes take.
+//! The number of reloads that a typical day's changes need.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -11,18 +11,19 @@ use super::fleet;
 use crate::figure::{Figure, progress};
 use crate::reloads::{Reloads, count};
 
-/// What may need a new process: what HAProxy reads only at its start, and backends of a kind that it has not read.
+/// The changes that may need a reload: settings that HAProxy reads only at startup, and backends that need a new
+/// template. The strings must match the descriptions that [`Day`] returns.
 const NEEDS_PROCESS: [&str; 2] = ["a timeout", "a service more"];
 
 pub(super) fn measure(program: &Path) -> Vec<Figure> {
-    let own = reloads(&fleet(program));
-    let needless = own
+    let current = reloads(&fleet(program));
+    let unnecessary = current
         .iter()
-        .filter(|(what, _)| !NEEDS_PROCESS.contains(*what));
-    let needless = needless.map(|(_, reloads)| reloads).sum();
+        .filter(|(change, _)| !NEEDS_PROCESS.contains(*change));
+    let unnecessary = unnecessary.map(|(_, reloads)| reloads).sum();
     let name = format!("a day's {CHANGES} changes, HAProxy 3.4: unnecessary reloads");
-    let mut figures = vec![
-        Figure::exactly(&name, count(needless), "reloads", 0.0).beside(format!("all reloads: {own:?}")),
+    let mut results = vec![
+        Figure::exactly(&name, count(unnecessary), "reloads", 0.0).beside(format!("all reloads: {current:?}")),
     ];
     if let Some(baseline) = env::var_os("BASELINE") {
         let binary = format!("binary = {program:?}");
@@ -30,29 +31,29 @@ pub(super) fn measure(program: &Path) -> Vec<Figure> {
             settings.program = baseline.clone().into();
             settings.haproxy.push(binary.clone());
         });
-        let before = reloads(&fleet.start());
-        let all = before.values().sum();
-        let figure = Figure::plain("the same with BASELINE: all reloads", count(all), "reloads");
-        figures.push(figure.beside(format!("{before:?}")));
+        let baseline_reloads = reloads(&fleet.start());
+        let total = baseline_reloads.values().sum();
+        let result = Figure::plain("the same with BASELINE: all reloads", count(total), "reloads");
+        results.push(result.beside(format!("{baseline_reloads:?}")));
     }
-    figures
+    results
 }
 
-/// The reloads of a day, by what was changed.
+/// Applies a day's changes, and returns the number of reloads per kind of change.
 fn reloads(fleet: &Fleet) -> BTreeMap<&'static str, u64> {
-    let (mut day, mut made) = (Day::begins(), 0);
+    let (mut day, mut applied) = (Day::begins(), 0);
     fleet.apply_everywhere(1, &day.spec());
-    let mut seen = BTreeMap::new();
+    let mut reloads_by_change = BTreeMap::new();
     let mut reloads = Reloads::count(fleet);
-    while let Some(what) = day.next() {
+    while let Some(change) = day.next() {
         fleet.apply_everywhere(1, &day.spec());
         let before = reloads.number();
         reloads.look(fleet);
         if reloads.number() > before {
-            *seen.entry(what).or_default() += 1;
+            *reloads_by_change.entry(change).or_default() += 1;
         }
-        made += 1;
-        progress("a day's changes", made, 500, what);
+        applied += 1;
+        progress("a day's changes", applied, 500, change);
     }
-    seen
+    reloads_by_change
 }

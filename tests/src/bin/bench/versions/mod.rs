@@ -1,4 +1,4 @@
-//! What the newest HAProxy changes while it runs: whole services, and how many reloads a day has.
+//! Runtime changes with the newest HAProxy: adding and removing whole services, and the reloads that remain in a day.
 
 mod cost;
 mod day;
@@ -15,28 +15,27 @@ use crate::change::{self, Caller, newest, runtime};
 use crate::figure::{Figure, told};
 use crate::reloads::pass;
 
-/// Where `make haproxy-versions` puts it.
+/// The path at which `make haproxy-versions` installs HAProxy 3.4.
 const PROGRAM: &str = ".tools/haproxy/3.4/bin/haproxy";
-/// How long anything may take.
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Measures the parts with `part` in their names; `rounds` gives how often something is done, by how often it is done in full.
-pub(crate) fn measure(rounds: impl Fn(u32) -> u32, part: &str) -> Vec<Figure> {
+/// Runs the parts whose names contain `part`. `scale` maps a full round count to the count for this run.
+pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Figure> {
     let Ok(program) = PathBuf::from(PROGRAM).canonicalize() else {
-        let why = "HAProxy 3.4 is missing; run `make haproxy-versions`";
-        return vec![Figure::missing("add a service with HAProxy 3.4", "ms", why)];
+        let reason = "HAProxy 3.4 is missing; run `make haproxy-versions`";
+        return vec![Figure::missing("add a service with HAProxy 3.4", "ms", reason)];
     };
     let parts: [(&str, &dyn Fn() -> Vec<Figure>); 4] = [
-        ("services", &|| services::measure(&program, &rounds)),
+        ("services", &|| services::measure(&program, &scale)),
         ("day", &|| day::measure(&program)),
         ("growth", &|| vec![many_more_servers()]),
-        ("cost", &|| cost::measure(rounds(200))),
+        ("cost", &|| cost::measure(scale(200))),
     ];
-    let wanted = parts.into_iter().filter(|(name, _)| name.contains(part));
-    wanted.flat_map(|(_, measure)| told(measure())).collect()
+    let selected = parts.into_iter().filter(|(name, _)| name.contains(part));
+    selected.flat_map(|(_, measure)| told(measure())).collect()
 }
 
-/// One load balancer with the HAProxy at `program`.
+/// Starts a single-node fleet that runs the HAProxy binary at `program`.
 fn fleet(program: &std::path::Path) -> Fleet {
     let line = format!("binary = {program:?}");
     let fleet = Fleet::builder().nodes(1);
@@ -44,24 +43,24 @@ fn fleet(program: &std::path::Path) -> Fleet {
     fleet.start()
 }
 
-/// From the call until HAProxy has the last of 50,000 servers more.
+/// Measures the time from applying 50,000 more servers until HAProxy has the last one.
 fn many_more_servers() -> Figure {
     let fleet = Fleet::builder().nodes(1).start();
     fleet.apply_everywhere(1, &change::spec(&fleet, 10_000, 0));
     let text = change::spec(&fleet, 60_000, 0);
-    let run = fleet.node(1).settings().home.join("run");
-    let asked = Command::new(&["get", "weight", "big/s59999"]).expect("the command is valid");
-    let mut caller = Caller::new(&fleet);
-    let begun = Instant::now();
-    caller.apply(text);
-    let is_there = || {
-        let answer = runtime().block_on(RuntimeSocket::new(newest(&run)).ask(&asked));
-        answer.is_ok_and(|answer| answer.contains("initial"))
+    let run_dir = fleet.node(1).settings().home.join("run");
+    let command = Command::new(&["get", "weight", "big/s59999"]).expect("the command is valid");
+    let mut api = Caller::new(&fleet);
+    let started = Instant::now();
+    api.apply(text);
+    let has_last_server = || {
+        let response = runtime().block_on(RuntimeSocket::new(newest(&run_dir)).ask(&command));
+        response.is_ok_and(|response| response.contains("initial"))
     };
-    while !is_there() {
-        assert!(begun.elapsed() < LIMIT, "timed out waiting for the servers");
+    while !has_last_server() {
+        assert!(started.elapsed() < LIMIT, "timed out waiting for the servers");
         pass(Duration::from_millis(5));
     }
     let name = "grow from 10,000 to 60,000 servers in one apply";
-    Figure::under(name, begun.elapsed().as_secs_f64(), "s", 5.0)
+    Figure::under(name, started.elapsed().as_secs_f64(), "s", 5.0)
 }
