@@ -10,7 +10,7 @@ use hafleet_tests::terminal::Terminal;
 use hafleet_tests::{Client, Fleet, wait_for, wait_until};
 
 fn text(path: &Path) -> &str {
-    path.to_str().expect("a path of plain characters")
+    path.to_str().expect("a UTF-8 path")
 }
 
 /// Waits until node `number` reports an intermediate CA and exactly `ids` as live, and returns its status.

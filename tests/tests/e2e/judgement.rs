@@ -80,11 +80,11 @@ fn reports_invalid_managed_and_node_local_certificates() {
     let managed = Certificate::make(directory("kept"), "www.example.com", "ec:prime256v1");
     let local = Certificate::make(directory("own"), "old.example.com", "ec:prime256v1");
     let expired = local.expired();
-    let read = |file: &str| fs::read_to_string(file).expect("a file of ours");
+    let read = |file: &str| fs::read_to_string(file).expect("the file is readable");
     let write_on_nodes = |pem: &str| {
         for number in fleet.numbers() {
             let home = &fleet.node(number).settings().home;
-            fs::write(home.join("certificates/own.pem"), pem).expect("a file of the node's");
+            fs::write(home.join("certificates/own.pem"), pem).expect("the certificate is written");
         }
     };
     write_on_nodes(&(read(&expired) + &read(&local.file("chain.pem")) + &read(&local.file("key.pem"))));
@@ -187,13 +187,13 @@ fn copy_of_haproxy(home: &Path) -> PathBuf {
 
 /// Replaces `binary` with a copy that reports another version, as a package upgrade does.
 fn upgrade(binary: &Path) {
-    let output = Command::new(binary).arg("-v").output().expect("it runs");
+    let output = Command::new(binary).arg("-v").output().expect("the process runs");
     let output = String::from_utf8_lossy(&output.stdout).into_owned();
     let version = output.split_whitespace().nth(2).expect("a version");
     let mut next_version = version.as_bytes().to_vec();
-    let last_byte = next_version.last_mut().expect("a word");
+    let last_byte = next_version.last_mut().expect("a non-empty version");
     *last_byte = if *last_byte == b'9' { b'8' } else { b'9' };
-    let mut bytes = fs::read(binary).expect("a program");
+    let mut bytes = fs::read(binary).expect("the binary is accessible");
     let offsets: Vec<_> = bytes
         .windows(version.len())
         .enumerate()
@@ -205,8 +205,8 @@ fn upgrade(binary: &Path) {
     }
     let temporary = binary.with_extension("new");
     fs::write(&temporary, bytes).expect("a file");
-    fs::set_permissions(&temporary, fs::Permissions::from_mode(0o755)).expect("a program");
-    fs::rename(&temporary, binary).expect("a program in its place");
+    fs::set_permissions(&temporary, fs::Permissions::from_mode(0o755)).expect("the binary is accessible");
+    fs::rename(&temporary, binary).expect("the binary is replaced");
 }
 
 #[test]
@@ -250,7 +250,7 @@ fn reports_outdated_hung_and_crashing_haproxy_with_a_remedy() {
             serving.map(|haproxy| haproxy.pid).ok_or(format!("{haproxy:?}"))
         });
         let process = Process::find(last_pid);
-        process.expect("it serves").signal(Signal::SEGV);
+        process.expect("HAProxy is running").signal(Signal::SEGV);
     }
     let problem = wait_problem(&fleet, "haproxy-ends", |_| true);
     assert_eq!(problem.level(), Level::Critical);

@@ -32,7 +32,7 @@ fn listening(nodes: u8, section: &'static str) -> Fleet {
     fleet.authority().person("vic", "viewer");
     let token = fleet.authority().directory().with_file_name("token");
     fs::write(&token, TOKEN).expect("a token");
-    fs::set_permissions(&token, fs::Permissions::from_mode(0o600)).expect("a private token");
+    fs::set_permissions(&token, fs::Permissions::from_mode(0o600)).expect("the permissions are set");
     fleet
         .numbers()
         .into_iter()
@@ -76,7 +76,7 @@ fn asked(fleet: &Fleet, number: usize, mut command: Command, arguments: &[&str])
         .trim_end()
         .rsplit_once('\n')
         .expect("a status");
-    let body = serde_json::from_str(body).expect("an answer in JSON");
+    let body = serde_json::from_str(body).expect("a JSON response");
     (status.parse().expect("a status"), body)
 }
 
@@ -463,8 +463,8 @@ fn only_root_and_listed_local_users_may_write() {
         config.len() + 1
     );
     fleet.node(1).namespace().run(|| {
-        let mut stream = TcpStream::connect("127.0.0.1:6666").expect("the kernel accepts");
-        stream.write_all(request.as_bytes()).expect("it is sent");
+        let mut stream = TcpStream::connect("127.0.0.1:6666").expect("the kernel accepts the connection");
+        stream.write_all(request.as_bytes()).expect("the request is sent");
     });
     fleet.go_on(1);
     let audit = wait_for("the audit log records the rejection", PATIENCE, || {
@@ -522,5 +522,5 @@ fn writes_proxied_by_haproxy_are_rejected() {
 }
 
 fn path(file: &Path) -> &str {
-    file.to_str().expect("a path of plain characters")
+    file.to_str().expect("a UTF-8 path")
 }

@@ -26,7 +26,7 @@ fn node_leaves_one_ttl_after_its_dns_removal() {
     let timed_out = timed_out.expect_code(4);
     timed_out.expect_complaint(&["drained", "--now", "hafleet node undrain"]);
     assert!(fleet.node(leaving_node).has_agent());
-    let status = fleet.status_of(leader).expect("it answers");
+    let status = fleet.status_of(leader).expect("the node responds");
     assert!(status.nodes.iter().any(|node| node.id == id), "{status:#?}");
     published.set(leader, Passage::Open);
 
@@ -49,13 +49,13 @@ fn node_leaves_one_ttl_after_its_dns_removal() {
         .iter()
         .rposition(|(_, set)| set.values.contains(&address));
     let first_without_node = sets.get(last_with_node.map_or(0, |last| last + 1));
-    let (removed_at, _) = first_without_node.expect("a set without the node, and none with it after that");
+    let (removed_at, _) = first_without_node.expect("the last record set excludes the node");
     let waited = left_at.saturating_duration_since(*removed_at);
     assert!(
         waited >= TTL,
         "the node left {waited:?} after its record was removed: {sets:#?}"
     );
-    let status = fleet.status_of(leader).expect("it answers");
+    let status = fleet.status_of(leader).expect("the node responds");
     assert!(status.nodes.iter().all(|node| node.id != id), "{status:#?}");
     fleet.assert_serves(leaving_node, "first");
     published.witness().assert_fenced();
@@ -72,7 +72,7 @@ fn leave_with_stop_haproxy_waits_for_open_connections() {
     let connection = fleet
         .outside()
         .run(|| std::net::TcpStream::connect(fleet.node(leaving_node).traffic()));
-    let connection = connection.expect("it serves");
+    let connection = connection.expect("HAProxy is running");
 
     let timed_out = client.run(&["node", "leave", id, "--stop-haproxy", "--wait", "8s"]);
     let timed_out = timed_out.expect_code(4);
@@ -115,7 +115,7 @@ fn node_leaves_a_mixed_version_fleet() {
         wait_until("the agent exits", PATIENCE, || {
             !fleet.node(number).has_agent()
         });
-        let status = fleet.status_of(leader).expect("it answers");
+        let status = fleet.status_of(leader).expect("the node responds");
         let mut removed = status.removed.iter();
         assert!(removed.any(|node| node.node_id == id), "{status:#?}");
     };

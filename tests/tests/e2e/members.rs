@@ -268,7 +268,7 @@ fn witness_counts_towards_quorum_and_serves_no_traffic() {
     let revision = fleet.apply(1, &fleet.spec("first"));
     let client = fleet.client();
     let file = fleet.scratch().file("next.yaml", &fleet.spec("next"));
-    let file = file.to_str().expect("a path of plain characters");
+    let file = file.to_str().expect("a UTF-8 path");
     client.run(&["apply", file, "--wait", "60s"]).expect_code(0);
     fleet.wait_served_by(&[1, 2], "next");
     assert_ne!(fleet.current(1), revision);
@@ -504,7 +504,7 @@ fn task_panic_exits_the_agent_and_leaves_haproxy_running() {
     }
     // The logged addresses can be resolved with the binary's symbols.
     let log = fleet.node(1).log_tail(20);
-    let addresses = log.split_once("for addr2line: ").expect("places").1;
+    let addresses = log.split_once("for addr2line: ").expect("the log has backtrace addresses").1;
     let mut addr2line = Command::new("addr2line");
     addr2line.arg("-fCe").arg(hafleet());
     addr2line.args(addresses.lines().next().unwrap_or_default().split(' '));

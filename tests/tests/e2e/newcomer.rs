@@ -196,7 +196,7 @@ fn three_serving_load_balancers_become_a_fleet() {
     if let Some(file) = std::env::var_os("HAFLEET_TRANSCRIPT") {
         fs::write(file, &transcript.text).expect("the transcript");
     }
-    let page = fs::read_to_string(machine::repository().join(PAGE)).expect("a page of the book");
+    let page = fs::read_to_string(machine::repository().join(PAGE)).expect("the manual page is readable");
     let mut rest = page.as_str();
     for command in &transcript.commands {
         // The revision to roll back to depends on the number of elections.

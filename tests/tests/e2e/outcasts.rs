@@ -11,7 +11,7 @@ use hafleet_tests::stranger::Stranger;
 use hafleet_tests::{Finished, Fleet, wait_for, wait_until};
 
 fn text(path: &Path) -> &str {
-    path.to_str().expect("a path of plain characters")
+    path.to_str().expect("a UTF-8 path")
 }
 
 /// Runs `hafleet pki` as an admin, with the root CA in `directory`.
@@ -148,7 +148,7 @@ fn new_node_accepts_no_document_from_a_revoked_node() {
             wait_until("the new node rejects the revoked node", PATIENCE, || {
                 let path = "/hafleet.v1.Peer/StoreDocument";
                 let rejected = revoked_node.call(new_node, path, vec![request.clone()]);
-                let rejected = rejected.expect_err("nobody takes what an outcast hands over");
+                let rejected = rejected.expect_err("a revoked node's write is rejected");
                 rejected.message().contains("has been revoked")
             });
         });
@@ -179,7 +179,7 @@ fn node_that_missed_a_revocation_accepts_no_document_from_the_revoked_node() {
     wait_until("the revoked node is rejected", PATIENCE, || {
         let path = "/hafleet.v1.Peer/StoreDocument";
         let rejected = revoked_node.call(fleet.node(2), path, vec![request.clone()]);
-        let rejected = rejected.expect_err("nobody takes what an outcast hands over");
+        let rejected = rejected.expect_err("a revoked node's write is rejected");
         rejected.message().contains("has been revoked")
     });
     fleet.wait_converged(&revision);

@@ -119,7 +119,7 @@ fn overrides_apply_without_reloads_or_failed_requests() {
 
     // Overrides are not differences, so a plan for the current spec is empty.
     let file = fleet.scratch().file("same.yaml", &spec("first", &servers));
-    let file = file.to_str().expect("a path of plain characters");
+    let file = file.to_str().expect("a UTF-8 path");
     let plan = fleet.client().run(&["plan", file, "--output", "json"]);
     let plan: v1::PlanSpecResponse = plan.expect_code(0).json();
     for node in &plan.nodes {

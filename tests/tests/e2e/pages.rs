@@ -102,7 +102,7 @@ fn search_finds_one_of_300_backends() {
             spec,
             "  - {{name: app{number:03}, servers: [{{name: one, address: {server}, port: 8101}}]}}"
         )
-        .expect("text takes text");
+        .expect("writing to a String cannot fail");
     }
     apply(&fleet, &spec);
     drive(&fleet, "find", Path::new(""));
@@ -126,6 +126,6 @@ fn user_is_prompted_to_sign_in_after_an_agent_restart() {
             signed_in_marker.exists() || browser.is_finished()
         });
         fleet.restart(1);
-        browser.join().expect("a browser");
+        browser.join().expect("the browser scenario passes");
     });
 }

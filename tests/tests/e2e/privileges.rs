@@ -17,7 +17,7 @@ const MASK: u64 = 1 << 10 | 1 << 12;
 
 /// Recursively changes the owner of `path` to [`UID`].
 fn give(path: &Path) {
-    chown(path, Some(USER), Some(USER)).expect("root may give files away");
+    chown(path, Some(USER), Some(USER)).expect("chown succeeds as root");
     if path.is_dir() {
         for entry in fs::read_dir(path).expect("a directory").flatten() {
             give(&entry.path());
@@ -32,7 +32,7 @@ fn fleet(haproxy_setting: &'static str) -> Fleet {
         .settings(move |settings| settings.haproxy.push(haproxy_setting.to_owned()))
         .prepare();
     let binary = fleet.scratch().path().join("hafleet");
-    fs::copy(hafleet_tests::machine::hafleet(), &binary).expect("a copy that others may run");
+    fs::copy(hafleet_tests::machine::hafleet(), &binary).expect("the binary is copied");
     let (uid, capabilities) = (USER.to_string(), format!("-all,{CAPABILITIES}"));
     let launcher = [
         "setpriv",
@@ -59,7 +59,7 @@ fn fleet(haproxy_setting: &'static str) -> Fleet {
     give(&node.settings().identity);
     let world_readable = fs::Permissions::from_mode(0o755);
     for directory in [fleet.scratch().path(), &fleet.scratch().path().join("pki")] {
-        fs::set_permissions(directory, world_readable.clone()).expect("a directory that others may enter");
+        fs::set_permissions(directory, world_readable.clone()).expect("the permissions are set");
     }
     fleet
 }
@@ -71,7 +71,7 @@ fn reported(fleet: &Fleet) -> v1::NodeDetail {
 
 /// Returns the UID and the effective capabilities of a process.
 fn standing(pid: u32) -> (u32, u64) {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs");
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("the process runs");
     let field = |name: &str| {
         let line = status.lines().find_map(|line| line.strip_prefix(name));
         line.expect("a field")
@@ -80,8 +80,8 @@ fn standing(pid: u32) -> (u32, u64) {
             .expect("a value")
             .to_owned()
     };
-    let mask = u64::from_str_radix(&field("CapEff:"), 16).expect("a mask");
-    (field("Uid:").parse().expect("a user"), mask)
+    let mask = u64::from_str_radix(&field("CapEff:"), 16).expect("a hexadecimal capability mask");
+    (field("Uid:").parse().expect("a numeric UID"), mask)
 }
 
 /// Starts the agent, serves port 80 and reloads. Returns the handover methods that were used.
@@ -93,7 +93,7 @@ fn serve_and_reload(fleet: &Fleet) -> String {
     // Only root can read the agent's memory and environment, not even other processes of the same user (proc(5)).
     for file in ["environ", "mem"] {
         let path = format!("/proc/{}/{file}", agent.pid);
-        let owner = fs::metadata(path).expect("it runs").uid();
+        let owner = fs::metadata(path).expect("the process runs").uid();
         assert_eq!(owner, 0, "{file}");
     }
     for marker in ["first", "second"] {
@@ -173,7 +173,7 @@ fn request_proxied_by_a_root_haproxy_is_not_trusted_as_root() {
         let response = String::from_utf8_lossy(&response.stdout).into_owned();
         (!response.is_empty()).then_some(response).ok_or("no response")
     });
-    root_haproxy.kill().expect("it runs");
-    root_haproxy.wait().expect("it ends");
+    root_haproxy.kill().expect("the process runs");
+    root_haproxy.wait().expect("the process exits");
     assert!(rejection.contains("comes through HAProxy"), "{rejection}");
 }

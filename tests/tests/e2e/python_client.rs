@@ -38,7 +38,7 @@ fn generated_python_client_manages_the_fleet() {
         .env("ENDPOINTS", client.endpoints.join(","));
     run_tests.env(
         "IDENTITY",
-        client.identity.as_ref().expect("an administrator"),
+        client.identity.as_ref().expect("an admin identity"),
     );
     run_tests
         .env("SPEC", fleet.spec("first"))

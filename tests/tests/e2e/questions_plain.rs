@@ -252,7 +252,7 @@ fn unreadable_or_stale_statistics_are_unknown() {
         .write(true)
         .open(&stale)
         .expect("the file");
-    file.set_modified(modified_at).expect("an older file");
+    file.set_modified(modified_at).expect("the modification time is set");
     let result = check(&[&stale], &[]).expect_code(3);
     assert!(
         result.stdout.contains("its data is 12") && result.stdout.contains("--max-age is 10 s"),

@@ -41,7 +41,7 @@ fn command_lines_to_be_recorded_all_parse() {
     let rejected = lines.iter().filter(|line| {
         let args = line.split(' ').take_while(|arg| *arg != "--");
         let output = Command::new(hafleet()).args(args).arg("--help").output();
-        !output.expect("the program starts").status.success()
+        !output.expect("the binary starts").status.success()
     });
     assert_eq!(rejected.collect::<Vec<_>>(), Vec::<&String>::new());
 }

@@ -118,7 +118,7 @@ impl Rolled {
         let stream = outside.run(|| TcpStream::connect(address));
         let stream = stream.expect("the node listens");
         let timeout_set = stream.set_read_timeout(Some(PATIENCE));
-        timeout_set.expect("a time is a time");
+        timeout_set.expect("the read timeout is set");
         stream
     }
 
@@ -154,10 +154,10 @@ impl Rolled {
 fn ask(stream: &mut TcpStream, server: &str) -> String {
     let request = format!("GET / HTTP/1.1\r\nHost: shop\r\nCookie: SRV={server}\r\n\r\n");
     let sent = stream.write_all(request.as_bytes());
-    sent.expect("the node takes a request");
+    sent.expect("the request is sent");
     let (mut response, mut buffer) = (String::new(), [0; 4096]);
     loop {
-        let length = stream.read(&mut buffer).expect("the node answers");
+        let length = stream.read(&mut buffer).expect("the node responds");
         assert!(length > 0, "the connection closed early: {response}");
         response += &String::from_utf8_lossy(&buffer[..length]);
         if let Some((_, body)) = response.split_once("\r\n\r\n")
@@ -221,7 +221,7 @@ fn rolls_all_servers_without_failed_requests() {
         let index = events
             .iter()
             .position(|event| event["event"] == kind && event["server"] == server);
-        index.expect("an event of each server")
+        index.expect("each server has this event")
     };
     assert!(
         position("draining", "s8102") < position("up", "s8101"),
@@ -391,8 +391,8 @@ fn server_that_stays_down_is_left_out_of_service() {
             stop.exists().then_some(()).ok_or("not started yet")
         });
         drop(server);
-        fs::remove_file(&stop).expect("the command made it");
-        roll.join().expect("the command ends")
+        fs::remove_file(&stop).expect("the command created the file");
+        roll.join().expect("the roll thread finishes")
     });
     let finished = finished.expect_code(1);
     finished.expect_complaint(&[
@@ -461,7 +461,7 @@ fn sticky_sessions_avoid_a_server_while_its_command_runs() {
                 rerouted += 1;
             }
         }
-        roll.join().expect("the roll ends").expect_code(0);
+        roll.join().expect("the roll thread finishes").expect_code(0);
         rerouted
     });
     assert!(rerouted > 10, "{rerouted} requests while the command ran");
@@ -508,7 +508,7 @@ fn down_servers_are_rolled_first_even_if_all_are_down() {
                 stop.exists() || roll.is_finished()
             });
             if !stop.exists() {
-                panic!("no command ran: {}", roll.join().expect("the roll ends"));
+                panic!("no command ran: {}", roll.join().expect("the roll thread finishes"));
             }
             let servers: Vec<_> = ports.iter().map(|port| fixture.revive(*port)).collect();
             // Healthy servers need no repair, so their commands are released immediately.
@@ -516,7 +516,7 @@ fn down_servers_are_rolled_first_even_if_all_are_down() {
                 let _ = fs::remove_file(&stop);
                 std::thread::yield_now();
             }
-            roll.join().expect("the roll ends").expect_code(0);
+            roll.join().expect("the roll thread finishes").expect_code(0);
             servers
         })
     };
@@ -553,7 +553,7 @@ fn server_replaced_by_its_command_counts_as_done() {
             source.path().display()
         )
     });
-    let list = list.expect("the spec names one");
+    let list = list.expect("the spec has a file source");
     let replacement = fs::read_to_string(list.path()).expect("a list");
     let replacement = replacement.replace("8101", "8104");
     let replacement = fixture.fleet.scratch().file("later.json", &replacement);

@@ -61,7 +61,7 @@ fn candidate_runs_on_the_canary_until_promoted() {
 
     // Every status command shows the canary.
     let response = rollout(&fleet);
-    let active = response.rollout.expect("a spec is being tried");
+    let active = response.rollout.expect("a rollout is in progress");
     assert_eq!(active.nodes[0].node_id, id);
     assert_eq!(active.nodes[0].state(), v1::rollout_node::State::Running);
     for (command, expected) in [
@@ -258,7 +258,7 @@ fn edits_apply_to_the_candidate_or_end_the_canary() {
 
     // Only the candidate uses this file.
     let map = fleet.scratch().file("marker.map", "site third\n");
-    let map = map.to_str().expect("a path of plain characters");
+    let map = map.to_str().expect("a UTF-8 path");
     let put = ["file", "put", "marker.map", map];
     fleet.client().run(&put).expect_code(0);
     fleet.wait_served_by(&[canary], "third");

@@ -32,7 +32,7 @@ fn here(scratch: &Scratch, args: &[&str]) -> Finished {
 }
 
 fn plain(path: &Path) -> &str {
-    path.to_str().expect("a path of plain characters")
+    path.to_str().expect("a UTF-8 path")
 }
 
 /// Checks `spec` with the local HAProxy.
@@ -79,7 +79,7 @@ fn lua_in_a_check_can_read_but_has_no_side_effects() {
     finished.expect_complaint(&["global.raw[0]", expected]);
     assert!(!scratch.path().join("marker").exists());
     assert_eq!(
-        fs::read_to_string(&existing_file).expect("it is there"),
+        fs::read_to_string(&existing_file).expect("the file still exists"),
         "as it was"
     );
 }
@@ -88,7 +88,7 @@ fn lua_in_a_check_can_read_but_has_no_side_effects() {
 fn all_sandbox_layers_are_available() {
     let layers = Sandbox::of(hafleet())
         .layers()
-        .expect("a child that says so");
+        .expect("the sandbox reports its layers");
     let all = Layers {
         files: true,
         calls: true,
@@ -182,7 +182,7 @@ fn compare() {
             for sandbox in [Sandbox::none(), Sandbox::of(hafleet())] {
                 let home = scratch.directory(&format!("home{number}"));
                 let settings = ProxySettings::new(node(&home), &home, home.join("run"), sandbox);
-                let proxy = Proxy::open(settings).await.expect("an HAProxy");
+                let proxy = Proxy::open(settings).await.expect("the proxy opens");
                 let rendered = proxy.render(&spec).expect("a configuration");
                 results.push(match proxy.check(&rendered).await {
                     Ok(warnings) => (true, warnings),
@@ -204,7 +204,7 @@ fn answer_all(socket: &UdpSocket) {
         let name_end = question
             .iter()
             .position(|byte| *byte == 0)
-            .expect("a name's end");
+            .expect("a terminated DNS name");
         let exists = !question[..name_end].ends_with(b"gone");
         let has_answer = exists && question[name_end + 1..name_end + 3] == [0, 1];
         let mut response = packet[..2].to_vec();

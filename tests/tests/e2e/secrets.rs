@@ -78,7 +78,7 @@ fn files_with(directory: &Path, needle: &str) -> Vec<PathBuf> {
     let mut paths = Vec::new();
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         let path = entry.path();
-        let file_type = entry.file_type().expect("a type");
+        let file_type = entry.file_type().expect("a file type");
         if file_type.is_dir() {
             paths.extend(files_with(&path, needle));
         } else if file_type.is_file() && has(&fs::read(&path).unwrap_or_default(), needle) {
@@ -187,7 +187,7 @@ fn private_key_reaches_every_node_without_leaking() {
     }
     drop(captures);
     let pid = fleet.node(1).agent_process().pid;
-    let limits = fs::read_to_string(format!("/proc/{pid}/limits")).expect("limits");
+    let limits = fs::read_to_string(format!("/proc/{pid}/limits")).expect("the process limits are readable");
     let line = limits.lines().find(|line| line.contains("core file size"));
     let soft_limit = line.and_then(|line| line.split_whitespace().nth(4));
     assert_eq!(soft_limit, Some("0"), "{limits}");
@@ -201,7 +201,7 @@ fn private_key_reaches_every_node_without_leaking() {
         fleet.node(3).haproxies().is_empty()
     });
     let memory = fleet.node(3).settings().home.join("memory");
-    fs::remove_dir_all(memory.join("certificates")).expect("the machine was started anew");
+    fs::remove_dir_all(memory.join("certificates")).expect("the in-memory certificates are removed");
     fleet.node(3).start_agent();
     wait_shown(&fleet, 3, "one.example.com");
     assert_leaves_no_core(&fleet, 3);
@@ -214,7 +214,7 @@ fn assert_leaves_no_core(fleet: &Fleet, number: usize) {
     let pid = process.pid.to_string();
     let mut prlimit = Command::new("prlimit");
     prlimit.args(["--pid", &pid, "--core=unlimited:unlimited"]);
-    let prlimit_status = prlimit.status().expect("prlimit");
+    let prlimit_status = prlimit.status().expect("prlimit runs");
     assert!(prlimit_status.success());
     process.signal(rustix::process::Signal::ABORT);
     let exit_status = wait_for("the agent aborts", PATIENCE, || {
@@ -229,11 +229,11 @@ fn assert_leaves_no_core(fleet: &Fleet, number: usize) {
 /// of the private key.
 fn hand_over_in_clear(fleet: &Fleet, number: usize, name: &str) -> String {
     let certificate = Certificate::make(fleet.scratch().directory(name), name, "ec:prime256v1");
-    let read = |file: &str| fs::read_to_string(certificate.file(file)).expect("a part of a PEM");
+    let read = |file: &str| fs::read_to_string(certificate.file(file)).expect("the PEM file is readable");
     let pem = [read("cert.pem"), read("chain.pem"), read("key.pem")].concat();
     let body = serde_json::json!({ "version": 1, "certificates": { "www.pem": { "pem": pem } } });
     let body = body.to_string();
-    let status = fleet.status_of(number).expect("it answers");
+    let status = fleet.status_of(number).expect("the node responds");
     let term = status.leadership.unwrap_or_default().term + 1;
     let digest = Digest::of(body.as_bytes()).to_string();
     // StoreDocumentRequest, Document, Header and Stamp of peer.proto.
@@ -343,7 +343,7 @@ fn rotated_key_is_withheld_from_a_just_revoked_node() {
     // The key is rotated immediately after the revocation, as an operator or a script would do it.
     let revoked_id = format!("n{number}");
     let ca_directory = fleet.authority().directory();
-    let ca_directory = ca_directory.to_str().expect("a path of plain characters");
+    let ca_directory = ca_directory.to_str().expect("a UTF-8 path");
     let revoke = [
         "pki",
         "revoke",
@@ -363,14 +363,14 @@ fn rotated_key_is_withheld_from_a_just_revoked_node() {
         let peer = Stranger::new(fleet.node(other), &fleet.node(other).settings().identity);
         let path = "/hafleet.v1.Peer/FetchDocument";
         let document = peer.call(fleet.node(other), path, vec![field(1, b"secrets")]);
-        let document = document.expect("the secrets, sealed");
+        let document = document.expect("the encrypted secrets document");
         for recipient in fleet.numbers() {
             let is_recipient = has(&document, &format!("\"n{recipient}\""));
             assert_eq!(is_recipient, recipient != number, "n{recipient}");
         }
         let path = "/hafleet.v1.Peer/ShareKey";
         let rejected = revoked_node.call(fleet.node(other), path, vec![Vec::new()]);
-        let rejected = rejected.expect_err("nobody gives it a key");
+        let rejected = rejected.expect_err("a revoked node gets no key");
         assert!(rejected.message().contains("has been revoked"), "{rejected}");
     }
     assert_eq!(keys(&fleet)[number - 1], 1);

@@ -58,7 +58,7 @@ fn watch_prints_each_change() {
     ]);
     command
         .arg("--identity")
-        .arg(client.identity.as_ref().expect("an administrator"));
+        .arg(client.identity.as_ref().expect("an admin identity"));
     command
         .stdin(Stdio::null())
         .stdout(File::create(&path).expect("a file"));
@@ -79,6 +79,6 @@ fn watch_prints_each_change() {
     wait_printed(&format!("\"{second}\""));
     fleet.kill_agent(3);
     wait_printed("LIVENESS_DEAD");
-    watcher.kill().expect("it watches until it is ended");
+    watcher.kill().expect("the watcher is still running");
     watcher.wait().expect("a killed child can be waited for");
 }

@@ -74,7 +74,7 @@ fn a_caller_without_a_certificate_gets_nothing(fleet: &Fleet) {
             std::net::TcpStream::connect(fleet.node(1).endpoint()).expect("an agent listens");
         stream
             .set_read_timeout(Some(Duration::from_secs(15)))
-            .expect("a limit");
+            .expect("the read timeout is set");
         stream.write_all(OPENING).expect("bytes are sent");
         let mut response = Vec::new();
         let _ = stream.read_to_end(&mut response);
@@ -85,7 +85,7 @@ fn a_caller_without_a_certificate_gets_nothing(fleet: &Fleet) {
     fleet
         .client()
         .status()
-        .expect("the fleet answers those it knows");
+        .expect("the fleet still responds to valid clients");
 }
 
 #[test]

@@ -35,7 +35,7 @@ fn lay_out(fleet: &Fleet, directory: &Path) {
     let unit = machine::repository().join("deploy/systemd").join(UNIT);
     fs::copy(unit, units.join(UNIT)).expect("the unit");
     let log = format!("[Service]\nStandardOutput=append:{LOG}\nStandardError=append:{LOG}\n");
-    fs::write(drop_in_dir.join("log.conf"), log).expect("an addition to the unit");
+    fs::write(drop_in_dir.join("log.conf"), log).expect("the drop-in is written");
     for (file, line) in [
         (
             "passwd",
@@ -49,11 +49,11 @@ fn lay_out(fleet: &Fleet, directory: &Path) {
     let settings = fleet.node(NODE).settings();
     for file in ["ca.pem", "cert.pem", "key.pem"] {
         let target = config_dir.join("identity").join(file);
-        fs::copy(settings.identity.join(file), &target).expect("a part of an identity");
-        fs::set_permissions(&target, fs::Permissions::from_mode(0o640)).expect("one's own file");
-        chown(&target, Some(0), Some(USER)).expect("root may give files away");
+        fs::copy(settings.identity.join(file), &target).expect("the identity file is copied");
+        fs::set_permissions(&target, fs::Permissions::from_mode(0o640)).expect("the permissions are set");
+        chown(&target, Some(0), Some(USER)).expect("chown succeeds as root");
     }
-    fs::write(config_dir.join("agent.toml"), file(fleet, "auto")).expect("the agent's file");
+    fs::write(config_dir.join("agent.toml"), file(fleet, "auto")).expect("the agent configuration is written");
 }
 
 /// Returns the agent configuration with the given handover strategy.
@@ -80,7 +80,7 @@ fn agent(fleet: &Fleet) -> Process {
 
 /// Returns a field of `/proc/PID/status`.
 fn field(process: &Process, name: &str) -> String {
-    let status = fs::read_to_string(format!("/proc/{}/status", process.pid)).expect("it runs");
+    let status = fs::read_to_string(format!("/proc/{}/status", process.pid)).expect("the process runs");
     let line = status.lines().find_map(|line| line.strip_prefix(name));
     let value = line.and_then(|line| line.split_whitespace().next());
     value.expect("a field").to_owned()
@@ -89,7 +89,7 @@ fn field(process: &Process, name: &str) -> String {
 fn assert_confined(process: &Process) {
     assert_eq!(field(process, "Uid:"), USER.to_string(), "{process:?}");
     for set in ["CapEff:", "CapPrm:", "CapBnd:"] {
-        let capabilities = u64::from_str_radix(&field(process, set), 16).expect("a mask");
+        let capabilities = u64::from_str_radix(&field(process, set), 16).expect("a hexadecimal capability mask");
         assert_eq!(capabilities & !CAPABILITIES, 0, "{set} of {process:?}");
     }
     assert_eq!(field(process, "NoNewPrivs:"), "1", "{process:?}");
@@ -101,7 +101,7 @@ fn assert_confined(process: &Process) {
 fn assert_reads_specs_without_rights(fleet: &Fleet) {
     let spec = fleet.spec("first");
     let file = fleet.scratch().file("spec.yaml", &spec);
-    let check = ["spec", "check", file.to_str().expect("plain characters")];
+    let check = ["spec", "check", file.to_str().expect("a UTF-8 path")];
     fleet.authority().person("vic", "viewer");
     fleet.client_as("vic", &[NODE]).run(&check).expect_code(0);
     let acl_reading_key = "    raw:\n      - acl own src -f /etc/hafleet/identity/key.pem\n";
@@ -120,7 +120,7 @@ fn reload(fleet: &Fleet, marker: &str) -> String {
     let detail: v1::NodeDetail = fleet.client().run(&args).expect_code(0).json();
     // Reloads are listed newest first.
     let last = detail.reloads.first();
-    let last = last.expect("a reload is remembered");
+    let last = last.expect("a reload is recorded");
     assert_eq!(last.error, "", "{last:?}");
     last.handover.clone()
 }
@@ -152,9 +152,9 @@ fn assert_checks_as_its_user(systemd: &Systemd) {
     let output = check();
     assert!(output.status.success(), "{output:?}");
     let key = systemd.file("/etc/hafleet/identity/key.pem");
-    chown(&key, Some(0), Some(0)).expect("root may give files away");
+    chown(&key, Some(0), Some(0)).expect("chown succeeds as root");
     let output = check();
-    chown(&key, Some(0), Some(USER)).expect("root may give files away");
+    chown(&key, Some(0), Some(USER)).expect("chown succeeds as root");
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(2), "{stderr}");
     assert!(stderr.contains("key.pem"), "{stderr}");
@@ -164,7 +164,7 @@ fn assert_checks_as_its_user(systemd: &Systemd) {
 /// is read-only.
 fn assert_renews_itself(fleet: &Fleet, systemd: &Systemd) {
     let ca_directory = fleet.authority().directory();
-    let ca_directory = ca_directory.to_str().expect("plain characters");
+    let ca_directory = ca_directory.to_str().expect("a UTF-8 path");
     let create_intermediate = ["pki", "issuer", "--authority", ca_directory];
     fleet.client().run(&create_intermediate).expect_code(0);
     let renewed = systemd.file("/var/lib/hafleet/identity/cert.pem");
@@ -269,7 +269,7 @@ fn panicking_agent_is_restarted_until_it_recovers() {
     });
     let log = fs::read_to_string(systemd.file(LOG)).expect("the agent's log");
     assert!(log.contains("the task members panicked"), "{log}");
-    fs::remove_file(systemd.file(&fault)).expect("a file of this test");
+    fs::remove_file(systemd.file(&fault)).expect("the drop-in is removed");
     systemd.order(&["daemon-reload"]);
     wait_for("the agent recovers", PATIENCE, || fleet.status_of(NODE));
 
@@ -288,7 +288,7 @@ fn panicking_agent_is_restarted_until_it_recovers() {
 /// Returns the unit that the manual shows.
 fn printed_unit() -> String {
     let page = machine::repository().join("docs/src/getting-started.md");
-    let page = fs::read_to_string(page).expect("the book");
+    let page = fs::read_to_string(page).expect("the manual page is readable");
     let lines = page.lines();
     let unit = lines.skip_while(|line| !line.starts_with("# /etc/systemd/system/hafleet.service"));
     let unit: Vec<_> = unit.take_while(|line| *line != "```").collect();
@@ -340,7 +340,7 @@ fn systemd_managed_haproxy_starts_after_a_reboot() {
     fs::create_dir_all(&user_identity).expect("a directory");
     for file in ["ca.pem", "cert.pem", "key.pem"] {
         let from = fleet.scratch().path().join("pki/ada").join(file);
-        fs::copy(from, user_identity.join(file)).expect("a part of an identity");
+        fs::copy(from, user_identity.join(file)).expect("the identity file is copied");
     }
     let units = directory.join("files/units");
     fs::write(units.join(UNIT), printed_unit()).expect("the unit");
@@ -348,15 +348,15 @@ fn systemd_managed_haproxy_starts_after_a_reboot() {
     let drop_in = "haproxy.service.d/hafleet.conf";
     fs::create_dir_all(units.join("haproxy.service.d")).expect("a directory");
     let packaged = machine::repository().join("deploy/systemd").join(drop_in);
-    fs::copy(packaged, units.join(drop_in)).expect("its extension");
+    fs::copy(packaged, units.join(drop_in)).expect("the drop-in is copied");
     // The test machine has no log socket.
     let without_log = "[Service]\nBindReadOnlyPaths=\n";
-    fs::write(units.join("haproxy.service.d/log.conf"), without_log).expect("another extension");
+    fs::write(units.join("haproxy.service.d/log.conf"), without_log).expect("the drop-in is written");
     let systemd_settings = "process = \"systemd\"\nconfig_file = \"/etc/haproxy/haproxy.cfg\"\n\
                master_socket = \"/run/haproxy-master.sock\"\nruntime_dir = \"/run/hafleet\"\n\
                secrets_dir = \"/run/hafleet\"\n";
     let config = file(&fleet, "auto").replace("[haproxy]\n", &format!("[haproxy]\n{systemd_settings}"));
-    fs::write(directory.join("files/etc/hafleet/agent.toml"), config).expect("the agent's file");
+    fs::write(directory.join("files/etc/hafleet/agent.toml"), config).expect("the agent configuration is written");
     let Some(systemd) = Systemd::boot(fleet.node(NODE).namespace(), &directory) else {
         return;
     };
@@ -373,7 +373,7 @@ fn systemd_managed_haproxy_starts_after_a_reboot() {
     let both_units = [UNIT, "haproxy.service"];
     // Stop the agent first, because it would restart HAProxy.
     both_units.iter().for_each(|unit| systemd.order(&["stop", unit]));
-    fs::remove_dir_all(systemd.file("/run/hafleet")).expect("a directory in memory");
+    fs::remove_dir_all(systemd.file("/run/hafleet")).expect("the runtime directory is removed");
     let started = std::time::Instant::now();
     systemd.order(&[&["start"], &both_units[..]].concat());
     fleet.wait_served_by(&[NODE], "first");
@@ -388,7 +388,7 @@ fn systemd_managed_haproxy_starts_after_a_reboot() {
     // HAProxy also starts if the agent cannot join the fleet, and the unit's status gives the reason. Again, the agent
     // is stopped first.
     both_units.iter().for_each(|unit| systemd.order(&["stop", unit]));
-    fs::remove_dir_all(systemd.file("/run/hafleet")).expect("a directory in memory");
+    fs::remove_dir_all(systemd.file("/run/hafleet")).expect("the runtime directory is removed");
     let certificate = systemd.file("/etc/hafleet/identity/cert.pem");
     fs::rename(&certificate, certificate.with_extension("aside")).expect("a certificate");
     systemd.order(&[&["start"], &both_units[..]].concat());

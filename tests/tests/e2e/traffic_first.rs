@@ -78,7 +78,7 @@ fn node_boots_degraded_and_joins_once_the_fault_is_fixed() {
     fleet.node(NODE).haproxy().kill();
     fleet.wait_served_by(&[NODE], "first");
     // Apply the remedy that the message suggests.
-    fs::rename(&store, store.with_extension("redb.damaged")).expect("a damaged store");
+    fs::rename(&store, store.with_extension("redb.damaged")).expect("the damaged store is removed");
     fleet.wait_formed();
 
     go_down(&fleet);
@@ -249,7 +249,7 @@ fn certificates_in_memory_are_restored_before_haproxy_starts() {
     boot(&fleet, "first");
     assert_eq!(presented_name(), None);
     fleet.node(NODE).wait_logged("HAProxy serves without it");
-    fs::remove_file(&store).expect("a damaged store");
+    fs::remove_file(&store).expect("the damaged store is removed");
     fs::rename(&moved, &certificate).expect("a certificate");
     fleet.wait_formed();
     wait_for("the certificate is presented again", PATIENCE, || {
@@ -303,7 +303,7 @@ fn unwritable_log_neither_kills_nor_blocks_the_agent() {
     drop(closed_reader);
     let (mut unread, stuck) = std::io::pipe().expect("a pipe");
     let sinks = [
-        ("full", Stdio::from(full.expect("every Linux has it"))),
+        ("full", Stdio::from(full.expect("/dev/full exists"))),
         ("gone", Stdio::from(writer)),
         ("stuck", Stdio::from(stuck)),
     ];
@@ -312,14 +312,14 @@ fn unwritable_log_neither_kills_nor_blocks_the_agent() {
         fleet.wait_formed();
         fleet.apply_everywhere(1, &fleet.spec(marker));
         fleet.wait_served(marker);
-        assert!(agent.try_wait().expect("a child").is_none(), "{marker}");
+        assert!(agent.try_wait().expect("the child's status is available").is_none(), "{marker}");
         let pid = i32::try_from(agent.id()).ok();
         let pid = pid
             .and_then(rustix::process::Pid::from_raw)
             .expect("a process");
-        rustix::process::kill_process(pid, rustix::process::Signal::TERM).expect("it runs");
+        rustix::process::kill_process(pid, rustix::process::Signal::TERM).expect("the process runs");
         wait_until("the agent exits on SIGTERM", PATIENCE, || {
-            agent.try_wait().expect("a child").is_some()
+            agent.try_wait().expect("the child's status is available").is_some()
         });
     }
     // The test is only meaningful if the log filled the pipe.

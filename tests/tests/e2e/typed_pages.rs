@@ -136,7 +136,7 @@ fn api_page_calls_the_api_from_python() {
     let Some(python) = python() else { return };
     let site = Site::of_manual();
     copy(&repository().join("proto"), &site.shared().join("proto"));
-    let mut bin_dir = python.parent().expect("a program is in a directory");
+    let mut bin_dir = python.parent().expect("the binary has a parent directory");
     // Each machine has a private /tmp, which would hide the Python environment of a clone there.
     if bin_dir.starts_with("/tmp") {
         copy(bin_dir.parent().unwrap(), &site.shared().join("venv"));

@@ -145,7 +145,7 @@ fn spec_that_later_nodes_reject_is_rolled_back() {
     let marker = format!("second\n      - errorfile 503 {}", page.display());
     let second = in_waves(&fleet.spec(&marker), 4);
     fleet.client().apply(&second, &[]).expect_code(0);
-    std::fs::remove_file(&page).expect("the page can go");
+    std::fs::remove_file(&page).expect("the error page is removed");
     wait_for("the rollout is rolled back", PATIENCE, || {
         let last = rollout(&fleet).taken_back;
         match last.filter(|last| last.harmful) {

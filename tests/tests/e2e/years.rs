@@ -88,8 +88,8 @@ impl Years {
             .arg(&shared)
             .status();
         assert!(unpacked.expect("tar starts").success());
-        let created_at = fs::read_to_string(shared.join("made")).expect("the day on which it was made");
-        let mut fleet = Self::at(site, created_at.trim().parse().expect("a time"));
+        let created_at = fs::read_to_string(shared.join("made")).expect("the fleet's creation time");
+        let mut fleet = Self::at(site, created_at.trim().parse().expect("a valid timestamp"));
         for number in 1..=3 {
             let machine = fleet.machine(number)?;
             let files = format!("/srv/lb{number}/.");
@@ -120,7 +120,7 @@ impl Years {
 
     /// Joins `machine` with a token from the machine that joined last.
     fn join(&mut self, machine: Existing) {
-        let host = self.machines.last().expect("a fleet has a machine");
+        let host = self.machines.last().expect("the fleet has a machine");
         let token = self.hafleet(host, &format!("node token {}", machine.name));
         let token = token.expect_code(0).text;
         let token = token.lines().find(|line| line.starts_with("hafleet-join"));
@@ -209,7 +209,7 @@ impl Years {
              provider: {{rfc2136: {{server: \"{server}\", key: fleet}}}}}}]}}\n",
             self.day % 200 + 1
         );
-        let last = self.machines.last().expect("a fleet has a machine");
+        let last = self.machines.last().expect("the fleet has a machine");
         last.systemd.write("/root/spec.yaml", &spec);
         self.hafleet(last, "apply spec.yaml --wait 30s")
             .expect_code(0);
@@ -219,7 +219,7 @@ impl Years {
     fn assert_works(&mut self) {
         self.wait_well();
         // Open connections would hide expired certificates, so a restart forces new handshakes.
-        let restarted = self.machines.last().expect("a fleet has a machine");
+        let restarted = self.machines.last().expect("the fleet has a machine");
         restarted.systemd.order(&["restart", UNIT]);
         self.wait_well();
         self.apply();
@@ -321,7 +321,7 @@ fn removed_node_needs_a_token_to_rejoin_after_a_month() {
         return;
     };
     for (days, rejoins) in [(20, true), (40, false)] {
-        let removed = fleet.machines.pop().expect("a fleet has a machine");
+        let removed = fleet.machines.pop().expect("the fleet has a machine");
         removed.systemd.order(&["stop", UNIT]);
         let remove = format!("node remove {}", removed.name);
         fleet.hafleet(&fleet.machines[0], &remove).expect_code(0);
@@ -349,7 +349,7 @@ fn survives_the_year_2038() {
         eprintln!("skipped: only `make test-long` runs past the year 2037");
         return;
     }
-    let start = "2037-12-01T00:00:00Z".parse().expect("a time");
+    let start = "2037-12-01T00:00:00Z".parse().expect("a valid timestamp");
     let Some(mut fleet) = Years::begin(start) else {
         return;
     };

@@ -15,7 +15,7 @@ use hafleet_tests::{Client, Fleet, wait_for, wait_until};
 use tonic::Code;
 
 fn text(path: &Path) -> &str {
-    path.to_str().expect("a path of plain characters")
+    path.to_str().expect("a UTF-8 path")
 }
 
 /// Runs `hafleet pki` as an admin, with the root CA of `fleet`.
@@ -91,14 +91,14 @@ fn certificates_are_renewed_without_a_restart() {
     let valid_serial = certificate_of(&fleet, 1).serial;
     let own_certificate = fs::read(identity.join("cert.pem")).expect("a certificate");
     let other = fleet.node(2).settings().identity.join("cert.pem");
-    fs::copy(other, identity.join("cert.pem")).expect("a copy");
+    fs::copy(other, identity.join("cert.pem")).expect("the file is copied");
     wait_until("the wrong certificate is reported", PATIENCE, || {
         certificate_of(&fleet, 1).error.contains("cert.pem")
     });
     assert_eq!(certificate_of(&fleet, 1).serial, valid_serial);
     let status = fleet.client().run(&["status"]).expect_code(0);
     assert!(status.stdout.contains("n1: certificate: "), "{status}");
-    fs::write(identity.join("cert.pem"), own_certificate).expect("the certificate again");
+    fs::write(identity.join("cert.pem"), own_certificate).expect("the certificate is restored");
     wait_until(
         "the certificate error clears",
         PATIENCE,
@@ -126,7 +126,7 @@ fn expired_certificate_is_rejected_and_logged_on_both_sides() {
     pki(&fleet, &[&args[..], &[text(&short_lived)]].concat()).expect_code(0);
     let identity = fleet.node(2).settings().identity.clone();
     for file in ["key.pem", "cert.pem"] {
-        fs::copy(short_lived.join(file), identity.join(file)).expect("a copy");
+        fs::copy(short_lived.join(file), identity.join(file)).expect("the file is copied");
     }
     let expiring = wait_for("the certificate is reported as expiring", PATIENCE, || {
         let certificate = certificate_of(&fleet, 2);
@@ -143,7 +143,7 @@ fn expired_certificate_is_rejected_and_logged_on_both_sides() {
     );
     fleet.node(2).wait_logged("certificate ends soon");
 
-    let expires_at = expiring.not_after.expect("an end").seconds;
+    let expires_at = expiring.not_after.expect("an expiry time").seconds;
     wait_until("the certificate has expired", PATIENCE, || {
         std::time::SystemTime::UNIX_EPOCH
             .elapsed()
@@ -296,7 +296,7 @@ fn roles_are_enforced_and_denials_are_audited() {
         .status()
         .expect("a status")
         .leadership
-        .expect("one leads")
+        .expect("the fleet has a leader")
         .leader;
     let follower = if leader == fleet.node(1).id() { 2 } else { 1 };
     let revision = fleet.apply_everywhere(follower, &fleet.spec("first"));

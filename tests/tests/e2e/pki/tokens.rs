@@ -135,7 +135,7 @@ fn node_joins_with_a_token_and_renews_automatically() {
     reused.expect_refusal(3, &["used before, by node n4"]);
     let secret = token.parse::<JoinToken>().expect("a token").secret;
     let home = &fleet.node(2).settings().home;
-    let stored_tokens = fs::read_to_string(home.join("data").join("join-tokens.json")).expect("tokens");
+    let stored_tokens = fs::read_to_string(home.join("data").join("join-tokens.json")).expect("the token file is readable");
     assert!(
         stored_tokens.contains("n4") && !stored_tokens.contains(secret.expose()),
         "{stored_tokens}"
@@ -172,7 +172,7 @@ fn node_joins_with_a_token_and_renews_automatically() {
         "/hafleet.v1.Admin/RenewCertificate",
         vec![vec![]],
     );
-    let early = early.expect_err("it is too early");
+    let early = early.expect_err("an early renewal is rejected");
     assert_eq!(early.code(), Code::FailedPrecondition, "{early:?}");
     assert!(early.message().contains("last third"), "{early:?}");
 
@@ -207,7 +207,7 @@ fn node_joins_with_a_token_and_renews_automatically() {
     pki(&fleet, &args).expect_code(0);
     assert!(reissued.join("revocations.pem").exists());
     for file in ["key.pem", "cert.pem"] {
-        fs::copy(reissued.join(file), identity.join(file)).expect("a copy");
+        fs::copy(reissued.join(file), identity.join(file)).expect("the file is copied");
     }
     fleet.wait_formed();
 }
