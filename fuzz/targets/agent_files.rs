@@ -104,7 +104,7 @@ mod files {
 }
 
 thread_local! {
-    static PLACE: OnceCell<TempDir> = const { OnceCell::new() };
+    static DIRECTORY: OnceCell<TempDir> = const { OnceCell::new() };
 }
 
 fuzz_target!(|input: &[u8]| -> Corpus {
@@ -115,9 +115,9 @@ fuzz_target!(|input: &[u8]| -> Corpus {
     let Ok(name) = std::str::from_utf8(name) else {
         return Corpus::Reject;
     };
-    PLACE.with(|place| {
-        let place = place.get_or_init(|| tempfile::tempdir().expect("failed to create a temporary directory"));
-        match read(name, content, place.path()) {
+    DIRECTORY.with(|directory| {
+        let directory = directory.get_or_init(|| tempfile::tempdir().expect("failed to create a temporary directory"));
+        match read(name, content, directory.path()) {
             Some(()) => Corpus::Keep,
             None => Corpus::Reject,
         }

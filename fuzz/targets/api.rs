@@ -38,8 +38,8 @@ use tonic::service::Routes;
 use tonic::{Code, Status};
 use tower::{Layer as _, Service as _};
 
-#[path = "api/silent.rs"]
-mod silent;
+#[path = "api/stub_agent.rs"]
+mod stub_agent;
 
 /// The header that carries the user's certificate in a forwarded call.
 const ON_BEHALF: &str = hafleet_api::vouching::ON_BEHALF_OF_BIN;
@@ -52,12 +52,12 @@ struct Stage {
 }
 
 thread_local! {
-    static STAGE: OnceCell<Stage> = const { OnceCell::new() };
+    static HARNESS: OnceCell<Stage> = const { OnceCell::new() };
 }
 
 fuzz_target!(|input: &[u8]| -> Corpus {
-    STAGE.with(|stage| {
-        let stage = stage.get_or_init(Stage::new);
+    HARNESS.with(|harness| {
+        let harness = harness.get_or_init(Stage::new);
         let end = input.iter().position(|byte| *byte == b'\n');
         let (first, rest) = input.split_at(end.unwrap_or(0));
         let rest = rest.get(1..).unwrap_or_default();
@@ -65,15 +65,15 @@ fuzz_target!(|input: &[u8]| -> Corpus {
             return Corpus::Reject;
         };
         if first == "vouched" {
-            stage.runtime.block_on(stage.hand_on(rest));
+            harness.runtime.block_on(harness.hand_on(rest));
             Corpus::Keep
         } else if access::method(first).is_some() {
-            stage.runtime.block_on(stage.call(first, rest));
+            harness.runtime.block_on(harness.call(first, rest));
             Corpus::Keep
         } else if answer(first, rest) {
             Corpus::Keep
         } else {
-            stage.runtime.block_on(stage.old_call(input))
+            harness.runtime.block_on(harness.old_call(input))
         }
     })
 });
@@ -84,8 +84,8 @@ impl Stage {
         let runtime = runtime.expect("failed to build the runtime");
         let gate = gate();
         let lb_agent_address = runtime.block_on(serve_old_callers(gate.clone()));
-        let services = Routes::new(hafleet_api::server(silent::Silent))
-            .add_service(QueryService::server(silent::shared()));
+        let services = Routes::new(hafleet_api::server(stub_agent::Silent))
+            .add_service(QueryService::server(stub_agent::shared()));
         Self {
             runtime,
             services: gate.layer(services),
@@ -239,7 +239,7 @@ fn gate() -> Gate {
     ];
     let files = IdentityFiles::from_directory("/nowhere".as_ref());
     let credentials = Credentials::from_pem(pem, &files, now).expect("invalid credentials");
-    Gate::new(Arc::new(credentials), silent::shared())
+    Gate::new(Arc::new(credentials), stub_agent::shared())
 }
 
 /// Starts the lb-agent listener, which treats every client as local root, and returns its address.
@@ -257,7 +257,7 @@ async fn serve_old_callers(gate: Gate) -> SocketAddr {
     let stop = CancellationToken::new();
     tokio::spawn(lb_agent::serve(
         clients,
-        silent::shared(),
+        stub_agent::shared(),
         gate,
         settings,
         Duration::from_secs(5),

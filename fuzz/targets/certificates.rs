@@ -15,17 +15,17 @@ use hafleet_model::{FleetName, NodeId};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {
-    static OURS: OnceLock<Ours> = OnceLock::new();
-    let ours = OURS.get_or_init(Ours::new);
-    ours.lists(bytes);
-    ours.requests(bytes);
+    static PKI: OnceLock<Ours> = OnceLock::new();
+    let pki = PKI.get_or_init(Ours::new);
+    pki.lists(bytes);
+    pki.requests(bytes);
     let _ = certificate::facts(&bytes.into());
     let Ok(text) = std::str::from_utf8(bytes) else {
         return;
     };
     if let Ok(bundle) = Bundle::read([text]) {
-        let again = Bundle::read([bundle.pem().expose()]).expect("bundle does not round-trip");
-        assert_eq!(again.pem(), bundle.pem());
+        let reparsed = Bundle::read([bundle.pem().expose()]).expect("bundle does not round-trip");
+        assert_eq!(reparsed.pem(), bundle.pem());
     }
     let _ = certificate::describe(text);
     sealed(text);

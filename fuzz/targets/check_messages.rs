@@ -34,9 +34,9 @@ const SPECS: [&str; 4] = [
 fuzz_target!(|text: &str| {
     static RENDERED: OnceLock<Vec<Rendered>> = OnceLock::new();
     for rendered in RENDERED.get_or_init(all_rendered) {
-        let found = message::findings(text, Path::new("/c.cfg"), rendered);
+        let diagnostics = message::findings(text, Path::new("/c.cfg"), rendered);
         assert!(
-            found.len() <= text.lines().count(),
+            diagnostics.len() <= text.lines().count(),
             "more diagnostics than input lines"
         );
     }

@@ -65,9 +65,9 @@ impl services::Certificates for Fleet {
 }
 
 fuzz_target!(|bytes: &[u8]| {
-    if let Ok(found) = listed::parse(bytes) {
-        let ids: BTreeSet<_> = found.iter().map(|found| &found.id).collect();
-        assert_eq!(ids.len(), found.len(), "duplicate server ID");
+    if let Ok(entries) = listed::parse(bytes) {
+        let ids: BTreeSet<_> = entries.iter().map(|entry| &entry.id).collect();
+        assert_eq!(ids.len(), entries.len(), "duplicate server ID");
     }
     container(bytes);
     name_server(bytes);
@@ -84,14 +84,14 @@ fuzz_target!(|bytes: &[u8]| {
     let pairs: BTreeMap<_, _> = pairs.collect();
     let count = pairs.len();
     let keys = keys::Keys::new(pairs, 1);
-    let read = servers::answer(PREFIX, &keys);
-    assert_eq!(read.found.len() + read.left_out.len(), count, "{read:?}");
-    let read = services::answer(PREFIX, &keys, &Fleet);
-    let names: BTreeSet<_> = read.services.iter().map(|service| &service.name).collect();
+    let result = servers::answer(PREFIX, &keys);
+    assert_eq!(result.found.len() + result.left_out.len(), count, "{result:?}");
+    let result = services::answer(PREFIX, &keys, &Fleet);
+    let names: BTreeSet<_> = result.services.iter().map(|service| &service.name).collect();
     assert_eq!(
         names.len(),
-        read.services.len(),
-        "duplicate service name: {read:?}"
+        result.services.len(),
+        "duplicate service name: {result:?}"
     );
 });
 

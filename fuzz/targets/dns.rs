@@ -60,9 +60,9 @@ fuzz_target!(|bytes: &[u8]| {
     let Ok(text) = std::str::from_utf8(bytes) else {
         return;
     };
-    if let Ok(read) = text.parse::<fence::Ownership>() {
-        let again = read.to_string().parse::<fence::Ownership>();
-        assert_eq!(again.as_ref().ok(), Some(&read), "{text:?}");
+    if let Ok(ownership) = text.parse::<fence::Ownership>() {
+        let reparsed = ownership.to_string().parse::<fence::Ownership>();
+        assert_eq!(reparsed.as_ref().ok(), Some(&ownership), "{text:?}");
     }
     let normal = record::normal(text);
     assert_eq!(record::normal(&normal), normal, "{text:?}");

@@ -12,34 +12,34 @@ use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|text: &str| {
     if let Ok(secrets) = Secrets::parse(text) {
-        let again = Secrets::parse(&secrets.body());
-        assert_eq!(again.as_ref(), Ok(&secrets), "secrets do not round-trip");
+        let reparsed = Secrets::parse(&secrets.body());
+        assert_eq!(reparsed.as_ref(), Ok(&secrets), "secrets do not round-trip");
     }
     if let Ok(overrides) = Overrides::parse(text) {
-        let again = Overrides::parse(&overrides.body()).expect("overrides do not round-trip");
-        assert_eq!(again, overrides);
+        let reparsed = Overrides::parse(&overrides.body()).expect("overrides do not round-trip");
+        assert_eq!(reparsed, overrides);
         let _ = overrides.next_expiry();
     }
     if let Ok(endpoints) = Endpoints::parse(text) {
-        let again = Endpoints::parse(&endpoints.body()).expect("endpoints do not round-trip");
-        assert_eq!(again.body(), endpoints.body());
+        let reparsed = Endpoints::parse(&endpoints.body()).expect("endpoints do not round-trip");
+        assert_eq!(reparsed.body(), endpoints.body());
     }
     if let Ok(header) = serde_json::from_str::<Header>(text) {
-        let written = serde_json::to_string(&header).expect("failed to serialize");
-        let again: Header = serde_json::from_str(&written).expect("header does not round-trip");
-        assert_eq!(again, header);
+        let json = serde_json::to_string(&header).expect("failed to serialize");
+        let reparsed: Header = serde_json::from_str(&json).expect("header does not round-trip");
+        assert_eq!(reparsed, header);
     }
     if let Ok(report) = serde_json::from_str::<NodeReport>(text) {
-        let written = serde_json::to_string(&report).expect("failed to serialize");
-        let again: NodeReport = serde_json::from_str(&written).expect("report does not round-trip");
-        assert_eq!(again, report);
+        let json = serde_json::to_string(&report).expect("failed to serialize");
+        let reparsed: NodeReport = serde_json::from_str(&json).expect("report does not round-trip");
+        assert_eq!(reparsed, report);
     }
-    for word in text.split_whitespace().take(8) {
-        reads_back::<Revision>(word);
-        reads_back::<Digest>(word);
-        reads_back::<DocumentKind>(word);
-        reads_back::<CertificateName>(word);
-        let _ = (NodeId::new(word), FleetName::new(word));
+    for token in text.split_whitespace().take(8) {
+        reads_back::<Revision>(token);
+        reads_back::<Digest>(token);
+        reads_back::<DocumentKind>(token);
+        reads_back::<CertificateName>(token);
+        let _ = (NodeId::new(token), FleetName::new(token));
     }
 });
 

@@ -19,8 +19,8 @@ mod limits;
 
 fuzz_target!(|bytes: &[u8]| {
     let fleet = FleetName::new("shop").expect("invalid fleet name");
-    let me = NodeId::new("lb1").expect("invalid node ID");
-    let rules = frame::FrameRules::new(fleet, me, 7);
+    let local_id = NodeId::new("lb1").expect("invalid node ID");
+    let rules = frame::FrameRules::new(fleet, local_id, 7);
     let _ = rules.check(bytes);
     let Ok(text) = std::str::from_utf8(bytes) else {
         return;
@@ -29,18 +29,18 @@ fuzz_target!(|bytes: &[u8]| {
     let id = lines.next().unwrap_or_default();
     let values = lines.filter_map(|line| line.split_once('='));
     let address = ([127, 0, 0, 1], 1).into();
-    if let Ok(read) = facts::from_gossip(id, 1, address, values) {
-        let written = facts::to_gossip(&read);
-        for (key, value) in &written {
+    if let Ok(parsed) = facts::from_gossip(id, 1, address, values) {
+        let encoded = facts::to_gossip(&parsed);
+        for (key, value) in &encoded {
             assert!(value.len() <= facts::MAX_VALUE_LEN, "{key} is too long");
         }
-        let values = written
+        let values = encoded
             .iter()
             .map(|(key, value)| (key.as_str(), value.as_str()));
-        let again = facts::from_gossip(id, 1, address, values);
+        let reparsed = facts::from_gossip(id, 1, address, values);
         assert!(
-            again.is_ok(),
-            "re-encoded facts were rejected: {again:?}"
+            reparsed.is_ok(),
+            "re-encoded facts were rejected: {reparsed:?}"
         );
     }
 });

@@ -32,8 +32,8 @@ fuzz_target!(|bytes: &[u8]| {
     if let Ok(request) = proto::StoreDocumentRequest::decode(bytes) {
         let _ = wire::ancestry(&request.ancestry);
         if let Ok(document) = wire::document(request.document) {
-            let again = wire::document(Some(wire::document_message(&document)));
-            assert_eq!(again.as_ref(), Ok(&document), "document does not round-trip");
+            let decoded = wire::document(Some(wire::document_message(&document)));
+            assert_eq!(decoded.as_ref(), Ok(&document), "document does not round-trip");
         }
     }
     if let Ok(reply) = proto::ConflictsReply::decode(bytes) {

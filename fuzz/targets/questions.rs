@@ -17,9 +17,9 @@ fuzz_target!(|input: &str| -> Corpus {
     };
     let statistics = Statistics::parse(page);
     if let Ok(statistics) = &statistics {
-        let again =
+        let reparsed =
             Statistics::parse(&statistics.to_csv()).expect("statistics do not round-trip");
-        assert_eq!(statistics.rows().count(), again.rows().count());
+        assert_eq!(statistics.rows().count(), reparsed.rows().count());
     }
     let (Ok(statistics), Ok(expression)) = (statistics, Expression::compile(expression)) else {
         return Corpus::Keep;
@@ -33,11 +33,11 @@ fuzz_target!(|input: &str| -> Corpus {
         figures: None,
         age: Duration::ZERO,
     };
-    let asked = |part| Asked {
+    let single_node = |part| Asked {
         parts: vec![part],
         ..Asked::default()
     };
-    let _ = expression.answer(&asked(expression.wanted().part(&reading)), 0);
+    let _ = expression.answer(&single_node(expression.wanted().part(&reading)), 0);
     let check = Check::RollingRestart(RollingRestartCheck {
         backend: "app".to_owned(),
         at_a_time: 1,
@@ -45,7 +45,7 @@ fuzz_target!(|input: &str| -> Corpus {
     });
     let _ = check
         .answer(
-            &asked(check.wanted(Timestamp::UNIX_EPOCH).part(&reading)),
+            &single_node(check.wanted(Timestamp::UNIX_EPOCH).part(&reading)),
             0,
         )
         .lines();

@@ -28,7 +28,7 @@ struct Stage {
 }
 
 thread_local! {
-    static STAGE: OnceCell<Stage> = const { OnceCell::new() };
+    static HARNESS: OnceCell<Stage> = const { OnceCell::new() };
 }
 
 fuzz_target!(|input: &[u8]| -> Corpus {
@@ -36,9 +36,9 @@ fuzz_target!(|input: &[u8]| -> Corpus {
         return Corpus::Reject;
     };
     let (command, reply) = (&input[..end], &input[end + 1..]);
-    STAGE.with(|stage| {
-        let stage = stage.get_or_init(Stage::new);
-        stage.runtime.block_on(stage.play(command, reply))
+    HARNESS.with(|harness| {
+        let harness = harness.get_or_init(Stage::new);
+        harness.runtime.block_on(harness.play(command, reply))
     })
 });
 
@@ -85,9 +85,9 @@ impl Stage {
         };
         tokio::select! {
             biased;
-            answered = request => match answered {
-                Some(is_answer) => {
-                    assert!(is_complete || !is_answer, "an incomplete reply was accepted");
+            outcome = request => match outcome {
+                Some(is_accepted) => {
+                    assert!(is_complete || !is_accepted, "an incomplete reply was accepted");
                     Corpus::Keep
                 }
                 None => Corpus::Reject,

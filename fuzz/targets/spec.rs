@@ -22,8 +22,8 @@ fuzz_target!(|text: &str| {
     let _ = hafleet_gateways::elb::examine(&loaded);
     let node = NODE.get_or_init(node);
     let first = hafleet_haproxy::render(&loaded.spec, node, &Sandbox::none());
-    let again = hafleet_haproxy::render(&loaded.spec.clone(), node, &Sandbox::none());
-    assert_eq!(first, again, "rendering is not deterministic");
+    let second = hafleet_haproxy::render(&loaded.spec.clone(), node, &Sandbox::none());
+    assert_eq!(first, second, "rendering is not deterministic");
     let Ok(rendered) = first else {
         return;
     };

@@ -37,9 +37,9 @@ fuzz_target!(init: hear_panics(), |input: &[u8]| -> Corpus {
     let sample = SAMPLE.get_or_init(Sample::new);
     let path = sample.place.path().join("state.redb");
     match input.split_first() {
-        Some((b'd' | b'x', damage)) => {
-            let is_cut = input.starts_with(b"x");
-            std::fs::write(&path, sample.damaged(damage, is_cut)).expect("failed to write the store");
+        Some((b'd' | b'x', edits)) => {
+            let truncate = input.starts_with(b"x");
+            std::fs::write(&path, sample.damaged(edits, truncate)).expect("failed to write the store");
             if let Ok(store) = Store::open(&path) {
                 sample.look(&store);
             }

@@ -174,11 +174,11 @@ impl Model for Fleet {
                 },
             ),
             Property::sometimes("an acknowledged write became a conflict", |_, state: &State| {
-                let mut told = state.acknowledged.iter();
-                told.any(|(stamp, _)| {
+                let mut acknowledged = state.acknowledged.iter();
+                acknowledged.any(|(revision_id, _)| {
                     let mut nodes = state.nodes.iter();
                     nodes.any(|node| {
-                        node.look(|documents| documents.is_conflict(KIND, *stamp)) == Some(true)
+                        node.look(|documents| documents.is_conflict(KIND, *revision_id)) == Some(true)
                     })
                 })
             }),

@@ -496,7 +496,7 @@ impl Run {
         let view = Arc::clone(&self.view);
         for id in self.inquiry.to_ask(&view) {
             let is_pending =
-                |pending: &Purpose| matches!(pending, Purpose::Vet(asked) if *asked == id);
+                |pending: &Purpose| matches!(pending, Purpose::Vet(peer) if *peer == id);
             if self.calls.values().any(is_pending) {
                 continue;
             }

@@ -35,7 +35,7 @@ impl Run {
     }
 
     pub(super) fn is_writing(&self, kind: DocumentKind) -> bool {
-        let index = KINDS.iter().position(|candidate| *candidate == kind);
+        let index = KINDS.iter().position(|other| *other == kind);
         index.is_some_and(|index| self.writes[index].is_some())
     }
 
@@ -48,7 +48,7 @@ impl Run {
         body: String,
         force: bool,
     ) {
-        let Some(index) = KINDS.iter().position(|candidate| *candidate == kind) else {
+        let Some(index) = KINDS.iter().position(|other| *other == kind) else {
             return;
         };
         if self.writes[index].is_some() {

@@ -112,10 +112,10 @@ impl Questions for Silent {
 }
 
 /// Implements `Admin` with methods that fail. Override requests are fully parsed before they are rejected.
-macro_rules! refused {
+macro_rules! stub_admin {
     (
-        { $($call:ident($request:ident) -> $answer:ident;)* }
-        by hand: { $($by_hand:ident($asked:ident): $read:ident;)* }
+        { $($call:ident($request:ident) -> $response:ident;)* }
+        overrides: { $($override_call:ident($override_request:ident): $parse:ident;)* }
     ) => {
         #[tonic::async_trait]
         impl Admin for Silent {
@@ -149,17 +149,17 @@ macro_rules! refused {
             $(async fn $call(
                 &self,
                 request: Request<v1::$request>,
-            ) -> Result<Response<v1::$answer>, Status> {
+            ) -> Result<Response<v1::$response>, Status> {
                 assert!(!call::author(&request)?.is_empty());
                 Ok(no()?)
             })*
 
-            $(async fn $by_hand(
+            $(async fn $override_call(
                 &self,
-                request: Request<v1::$asked>,
+                request: Request<v1::$override_request>,
             ) -> Result<Response<v1::WriteOverrideResponse>, Status> {
                 let author = call::author(&request)?;
-                let write = OverrideWrite::$read(author, request.into_inner())?;
+                let write = OverrideWrite::$parse(author, request.into_inner())?;
                 assert!(!write.intent.author.is_empty());
                 Ok(no()?)
             })*
@@ -167,7 +167,7 @@ macro_rules! refused {
     };
 }
 
-refused! {
+stub_admin! {
     {
         get_status(GetStatusRequest) -> FleetStatus;
         get_node(GetNodeRequest) -> NodeDetail;
@@ -232,7 +232,7 @@ refused! {
         fetch_admissions(FetchAdmissionsRequest) -> ListAdmissionsResponse;
         create_login(CreateLoginRequest) -> CreateLoginResponse;
     }
-    by hand: {
+    overrides: {
         drain_node(DrainNodeRequest): drain;
         undrain_node(UndrainNodeRequest): undrain;
         set_server_state(SetServerStateRequest): state;
