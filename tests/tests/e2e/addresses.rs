@@ -29,17 +29,17 @@ fn spec(fleet: &Fleet) -> String {
 
 /// Waits until one of the nodes `numbers` has `address`, alone, and answers there.
 fn wait_at(fleet: &Fleet, address: IpAddr, numbers: &[usize]) -> usize {
-    wait_for("an address is somewhere", PATIENCE, || {
+    wait_for("one node holds the VIP", PATIENCE, || {
         let at = fleet.at(address);
         let [holder] = at.as_slice() else {
-            return Err(format!("{address} is at {at:?}"));
+            return Err(format!("{address} is held by {at:?}"));
         };
         if !numbers.contains(holder) {
-            return Err(format!("{address} is at {holder}"));
+            return Err(format!("{address} is held by node {holder}"));
         }
         let there = SocketAddr::new(address, 80);
         let answer = ask_from(fleet.outside(), there, Duration::from_secs(1));
-        answer.map_err(|fault| format!("{address} at {holder}: {fault}"))?;
+        answer.map_err(|fault| format!("{address} on node {holder}: {fault}"))?;
         Ok(*holder)
     })
 }
@@ -49,7 +49,7 @@ fn told(fleet: &Fleet, number: usize, address: IpAddr) -> Result<(String, String
     let status = fleet.status_of(number)?;
     let mut addresses = status.addresses.into_iter();
     let found = addresses.find(|one| one.address == address.to_string());
-    let holders = found.ok_or("it is not in the status")?.holders;
+    let holders = found.ok_or("the VIP is not in the status")?.holders;
     match holders.as_slice() {
         [holder] => Ok((holder.node_id.clone(), holder.cause.clone())),
         other => Err(format!("{other:?}")),
@@ -57,7 +57,7 @@ fn told(fleet: &Fleet, number: usize, address: IpAddr) -> Result<(String, String
 }
 
 fn wait_problem(fleet: &Fleet, id: &str, is_there: bool) {
-    wait_for("a problem comes or goes", PATIENCE, || {
+    wait_for("the problem appears or clears", PATIENCE, || {
         let problems = fleet.status_of(1)?.problems;
         let ids: Vec<_> = problems.into_iter().map(|problem| problem.id).collect();
         let is_it = ids.iter().any(|found| found == id) == is_there;
@@ -115,9 +115,9 @@ fn an_address_is_always_at_a_load_balancer_that_serves() {
     let (four, six) = (IpAddr::from(FREE[0]), SIX.parse().expect("an address"));
     let all = fleet.numbers();
     // Once all can have them they are shared, and nothing is left to move.
-    wait_for("all nodes take part", PATIENCE, || {
+    wait_for("the VIPs are on different nodes", PATIENCE, || {
         let [one, other] = [four, six].map(|address| wait_at(&fleet, address, &all));
-        (one != other).then_some(()).ok_or("one node has both")
+        (one != other).then_some(()).ok_or("one node holds both")
     });
     let first = wait_at(&fleet, four, &all);
     wait_problem(&fleet, "address-not-served", false);
@@ -130,7 +130,7 @@ fn an_address_is_always_at_a_load_balancer_that_serves() {
     drained.expect_code(0);
     wait_at(&fleet, six, &others);
     let second = wait_at(&fleet, four, &others);
-    wait_for("the status says why", PATIENCE, || {
+    wait_for("the status gives the cause", PATIENCE, || {
         let told = told(&fleet, 1, four)?;
         let expected = (
             fleet.node(second).id().to_owned(),
@@ -142,7 +142,7 @@ fn an_address_is_always_at_a_load_balancer_that_serves() {
 
     // The agents are cut in two, and VRRP passes: nobody takes the address from the node that they do not hear.
     fleet.cut(second);
-    wait_for("the others miss the address", PATIENCE, || {
+    wait_for("the holder is reported as unreachable", PATIENCE, || {
         let problems = fleet.status_of(first)?.problems;
         let mut causes = problems.iter().map(|problem| &problem.cause);
         let is_told = causes.any(|cause| cause.contains("may have it still"));
@@ -165,7 +165,7 @@ fn an_address_is_always_at_a_load_balancer_that_serves() {
     fleet.unplug(third);
     let last = fleet.but(&[second, third]);
     let begun = Instant::now();
-    wait_for("another machine answers", PATIENCE, || {
+    wait_for("another node responds", PATIENCE, || {
         let there = SocketAddr::new(four, 80);
         ask_from(fleet.outside(), there, Duration::from_millis(200))
             .map_err(|fault| fault.to_string())

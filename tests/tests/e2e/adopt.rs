@@ -69,7 +69,7 @@ fn debians_haproxy_is_taken_over_and_given_back_under_load() {
     machine.systemd.write(CONFIG, &text);
     let before = machine.serving_process(SOCKET);
     machine.systemd.order(&["reload", "haproxy.service"]);
-    wait_until("the file is in force", PATIENCE, || {
+    wait_until("HAProxy has reloaded the file", PATIENCE, || {
         machine.serving_process(SOCKET) != before
     });
 
@@ -112,7 +112,7 @@ fn debians_haproxy_is_taken_over_and_given_back_under_load() {
 
     // The agent finds it as it would leave it, and a server that was out of service stays so.
     let serving = machine.serving_process(SOCKET);
-    wait_for("the fleet knows it", PATIENCE, || {
+    wait_for("the fleet reports HAProxy as up", PATIENCE, || {
         let status = machine.hafleet(&["status"]);
         match status.code == Some(0) && status.text.contains("up 2.") {
             true => Ok(()),
@@ -151,7 +151,7 @@ fn debians_haproxy_is_taken_over_and_given_back_under_load() {
     assert_eq!(
         machine.read(&format!("{CONFIG}.before-hafleet")),
         text,
-        "it stays"
+        "the backup is kept"
     );
     assert_eq!(machine.server_state(SOCKET, "site2"), "MAINT");
     assert_eq!(
@@ -236,7 +236,7 @@ fn upgrade(machine: &Existing, spec: &str) {
     let restart = || {
         machine.systemd.order(&["daemon-reload"]);
         machine.systemd.order(&["restart", "hafleet.service"]);
-        wait_for("the agent is back", PATIENCE, || {
+        wait_for("the agent has restarted", PATIENCE, || {
             let status = machine.hafleet(&["status"]);
             match status.code == Some(0) && status.text.contains(" up 2.") {
                 true => Ok(()),
@@ -253,7 +253,7 @@ fn upgrade(machine: &Existing, spec: &str) {
     assert_ne!(
         apply().code,
         Some(0),
-        "it has the rights without the upgrade"
+        "the agent should lack the capabilities before the upgrade"
     );
 
     let packaging = machine::repository().join("deploy/debian");
@@ -261,7 +261,7 @@ fn upgrade(machine: &Existing, spec: &str) {
         ("postinst", "/root/postinst"),
         ("hafleet.sysusers", "/etc/sysusers.d/hafleet.conf"),
     ] {
-        let text = fs::read_to_string(packaging.join(file)).expect("a part of the package");
+        let text = fs::read_to_string(packaging.join(file)).expect("a packaging file");
         machine.systemd.write(to, &text);
     }
     for _ in 0..2 {
@@ -326,7 +326,7 @@ fn a_containers_haproxy_is_taken_over_under_load() {
     // Whoever runs containers starts it anew, and it is found again.
     machine.systemd.order(&["restart", "proxy.service"]);
     site.wait_served(&machine);
-    wait_for("the agent finds it", PATIENCE, || {
+    wait_for("the agent finds the new HAProxy", PATIENCE, || {
         let servers = machine.hafleet(&["servers"]);
         match servers.code == Some(0) && servers.text.contains("site1") {
             true => Ok(()),

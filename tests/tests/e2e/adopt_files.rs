@@ -22,7 +22,7 @@ fn who(machine: &Existing) -> String {
 
 /// Waits until it is `expected`.
 fn wait_who(machine: &Existing, expected: &str) {
-    wait_for("it answers as it should", PATIENCE, || {
+    wait_for("/who returns the expected body", PATIENCE, || {
         let answer = who(machine);
         match answer == expected {
             true => Ok(()),

@@ -133,7 +133,7 @@ fn other_version(fleet: &Fleet) -> PathBuf {
 /// The first line of a page of the book that has `words`.
 fn command(page: &str, words: &str) -> String {
     let text = fs::read_to_string(repository().join("docs/src").join(page));
-    let text = text.expect("a page of the book");
+    let text = text.expect("a page of the manual");
     let line = text.lines().find(|line| line.contains(words));
     line.expect("a command").to_owned()
 }

@@ -30,7 +30,7 @@ fn part<'s>(scene: &'s Scene<'_>) -> Undo<'s> {
     let fleet = scene.fleet;
     fleet.cut_all();
     for (number, other) in [(1, "n2"), (2, "n1")] {
-        wait_for("the other one is dead", PATIENCE, || {
+        wait_for("the peer is considered dead", PATIENCE, || {
             let status = fleet.status_of(number)?;
             let mut nodes = status.nodes.iter();
             let is_dead = nodes.any(|node| node.id == other && node.liveness() == Liveness::Dead);
@@ -40,7 +40,7 @@ fn part<'s>(scene: &'s Scene<'_>) -> Undo<'s> {
         let forget = ["node", "forget", other, "--force-without-majority"];
         fleet.client_of(number).run(&forget).expect_code(0);
         let marker = format!("half-{number}");
-        wait_for("it takes a spec alone", PATIENCE, || {
+        wait_for("the isolated node accepts a spec", PATIENCE, || {
             let spec = scene.spec.replace("first", &marker);
             let applied = fleet.client_of(number).apply(&spec, &[]);
             (applied.code == Some(0))
@@ -51,7 +51,7 @@ fn part<'s>(scene: &'s Scene<'_>) -> Undo<'s> {
     fleet.heal_all();
     fleet.wait_formed();
     Box::new(|| {
-        wait_for("somebody lets it be", PATIENCE, || {
+        wait_for("all conflicts are dismissed", PATIENCE, || {
             let status = scene.client().status()?;
             let Some(lost) = status.conflicts.first() else {
                 return Ok(());

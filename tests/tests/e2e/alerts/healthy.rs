@@ -24,7 +24,7 @@ fn nothing_is_reported_of_a_healthy_fleet() {
     let mut revision = fleet.apply(1, &fleet.spec("first"));
     fleet.wait_converged(&revision);
     prometheus.wait("all agents are scraped", "up == 1", 3);
-    prometheus.wait("nothing is wrong to begin with", "hafleet:problem", 0);
+    prometheus.wait("there are no problems initially", "hafleet:problem", 0);
     let plan = Plan {
         targets: fleet
             .numbers()
@@ -61,7 +61,7 @@ fn nothing_is_reported_of_a_healthy_fleet() {
         haproxy.kill();
     }
     for directory in ["data", "run"] {
-        fs::remove_dir_all(replaced.settings().home.join(directory)).expect("the disk of a node");
+        fs::remove_dir_all(replaced.settings().home.join(directory)).expect("the node's directory exists");
     }
     replaced.start_agent();
     fleet.wait_formed();
@@ -82,22 +82,22 @@ fn prometheus_finds_all_agents_though_one_is_down_and_no_removed_ones() {
     let fleet = watched().start();
     fleet.node(1).terminate_agent();
     let prometheus = Prometheus::start(&fleet, Pace::Hurried);
-    prometheus.wait("two answer", "up == 1", 2);
-    prometheus.wait("one does not", "up == 0", 1);
+    prometheus.wait("two agents are up", "up == 1", 2);
+    prometheus.wait("one agent is down", "up == 0", 1);
     let client = fleet.client_as("ada", &[2, 3]);
     client.run(&["node", "remove", "n1"]).expect_code(0);
-    prometheus.wait("it is nobody's target any more", "up", 2);
+    prometheus.wait("the removed node is no longer a target", "up", 2);
 
     // When nobody is left, that is an alert.
     prometheus.wait(
-        "somebody answers",
+        "the alert is inactive while agents are up",
         "ALERTS{alertname=\"HafleetNoAgent\"}",
         0,
     );
     fleet.kill_agent(2);
     fleet.kill_agent(3);
     prometheus.wait(
-        "nobody answers",
+        "the alert fires",
         "ALERTS{alertname=\"HafleetNoAgent\",alertstate=\"firing\"}",
         1,
     );
@@ -111,22 +111,22 @@ fn two_thousand_servers_are_no_burden() {
     let mut spec = "version: 1\nfrontends: [{name: web, binds: [{address: node, port: 8080}], default_backend: b0}]\nbackends:\n"
         .to_owned();
     for backend in 0..300 {
-        writeln!(spec, "- name: b{backend}\n  servers:").expect("text takes text");
+        writeln!(spec, "- name: b{backend}\n  servers:").expect("writing to a String cannot fail");
         for server in 0..7 {
             let address = format!("10.8.{}.{}", backend / 30, backend % 30 * 7 + server + 1);
             writeln!(
                 spec,
                 "  - {{name: b{backend}-{server}, address: {address}, port: 80}}"
             )
-            .expect("text takes text");
+            .expect("writing to a String cannot fail");
         }
     }
     fleet.apply_everywhere(1, &spec);
     let prometheus = Prometheus::start(&fleet, Pace::Delivered);
-    prometheus.wait("it is scraped", "up == 1", 1);
-    wait_for("all backends are there", PATIENCE, || {
+    prometheus.wait("the agent is scraped", "up == 1", 1);
+    wait_for("all backends are exported", PATIENCE, || {
         let there = prometheus.series("count(haproxy_backend_active_servers) == 300");
-        (there.len() == 1).then_some(()).ok_or("they are not")
+        (there.len() == 1).then_some(()).ok_or("backends are missing")
     });
     prometheus.wait("a scrape is small", "scrape_samples_scraped < 20000", 1);
 

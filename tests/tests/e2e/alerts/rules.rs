@@ -61,13 +61,13 @@ fn each_problem_of_the_book_is_one_alert() {
                 told,
                 "  - {{series: '{name}{{{labels}}}', values: '{values}'}}"
             )
-            .expect("text takes text");
+            .expect("writing to a String cannot fail");
         }
         writeln!(
             expected,
             "    - {{labels: '{{subject=\"{subject}\"}}', value: 1}}"
         )
-        .expect("text takes text");
+        .expect("writing to a String cannot fail");
     }
     let fired = "count by (subject) (count_over_time(ALERTS{alertstate=\"firing\",alertname!=\"HafleetNoAgent\"}[4h]))";
     let tests = format!(

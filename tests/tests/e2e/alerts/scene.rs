@@ -127,7 +127,7 @@ impl<'f> Scene<'f> {
         let within = entries.iter().map(|entry| entry.within).max();
         // Other tests take half of the machine.
         let limit = within.unwrap_or(SOON) * if is_long() { 1 } else { 2 };
-        wait_for("everybody is told", limit, || {
+        wait_for("every channel reports the problems", limit, || {
             let told = self.told()?;
             for (id, (level, _)) in &told {
                 levels.insert(id.clone(), *level);
@@ -152,7 +152,7 @@ impl<'f> Scene<'f> {
             assert_eq!(
                 (entry.clients)(self),
                 is_critical,
-                "{}: clients get errors",
+                "{}: a problem must be critical exactly when clients get errors",
                 entry.id
             );
         }
@@ -161,7 +161,7 @@ impl<'f> Scene<'f> {
 
     /// Waits until there is one alert for each problem, and none beside, of the same severity.
     pub(crate) fn alerts_fit(&self) {
-        wait_for("each problem is one alert", PATIENCE, || {
+        wait_for("each problem has one alert", PATIENCE, || {
             let severities = |expression: &str| {
                 let series = self.prometheus.series(expression).into_iter();
                 let severity = |one: Value| one["metric"]["severity"].as_str().map(str::to_owned);
@@ -184,7 +184,7 @@ impl<'f> Scene<'f> {
 
     /// Waits until nobody says anything.
     pub(crate) fn is_well(&self) {
-        wait_for("all is well again", PATIENCE, || {
+        wait_for("the fleet is healthy", PATIENCE, || {
             let told = self.told()?;
             for place in Place::ALL {
                 let seen = self.seen(place, &told);

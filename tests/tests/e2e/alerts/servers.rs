@@ -173,7 +173,7 @@ fn source(name: &str, list: &List) -> String {
 }
 
 fn wait_has(scene: &Scene<'_>, backend: &str, port: u16) {
-    wait_for("servers are found", PATIENCE, || {
+    wait_for("the server is discovered", PATIENCE, || {
         let servers = scene.client().run(&["servers", backend]);
         let is_there = servers.stdout.contains(&format!("s{port}"));
         is_there.then_some(()).ok_or(servers.to_string())
