@@ -1,4 +1,4 @@
-//! Addresses that move between load balancers, by real keepaliveds.
+//! VIP failover between load balancers, with real keepalived processes.
 
 use std::net::{IpAddr, SocketAddr};
 use std::process::Command;
@@ -13,81 +13,81 @@ use hafleet_tests::{Fleet, wait_for, while_it_lasts};
 
 const SIX: &str = "fd77::50";
 
-/// A spec with one address of each family, at which alone HAProxy listens too.
+/// Returns a spec with one IPv4 and one IPv6 VIP. HAProxy binds to each VIP explicitly.
 fn spec(fleet: &Fleet) -> String {
-    let four = FREE[0];
+    let ipv4_vip = FREE[0];
     let binds = format!(
-        "{{ address: node, port: {TRAFFIC_PORT} }}\n      - {{ address: {four}, port: 80 }}\n      - {{ address: '{SIX}', port: 80 }}"
+        "{{ address: node, port: {TRAFFIC_PORT} }}\n      - {{ address: {ipv4_vip}, port: 80 }}\n      - {{ address: '{SIX}', port: 80 }}"
     );
     let spec = fleet.spec("first");
     let spec = spec.replace(
         &format!("{{ address: node, port: {TRAFFIC_PORT} }}"),
         &binds,
     );
-    format!("{spec}addresses: [{{ip: {four}}}, {{ip: '{SIX}'}}]\n")
+    format!("{spec}addresses: [{{ip: {ipv4_vip}}}, {{ip: '{SIX}'}}]\n")
 }
 
-/// Waits until one of the nodes `numbers` has `address`, alone, and answers there.
+/// Waits until exactly one node holds `address`, is one of `numbers` and responds on that address. Returns its number.
 fn wait_at(fleet: &Fleet, address: IpAddr, numbers: &[usize]) -> usize {
     wait_for("one node holds the VIP", PATIENCE, || {
-        let at = fleet.at(address);
-        let [holder] = at.as_slice() else {
-            return Err(format!("{address} is held by {at:?}"));
+        let holders = fleet.at(address);
+        let [holder] = holders.as_slice() else {
+            return Err(format!("{address} is held by {holders:?}"));
         };
         if !numbers.contains(holder) {
             return Err(format!("{address} is held by node {holder}"));
         }
-        let there = SocketAddr::new(address, 80);
-        let answer = ask_from(fleet.outside(), there, Duration::from_secs(1));
-        answer.map_err(|fault| format!("{address} on node {holder}: {fault}"))?;
+        let target = SocketAddr::new(address, 80);
+        let response = ask_from(fleet.outside(), target, Duration::from_secs(1));
+        response.map_err(|fault| format!("{address} on node {holder}: {fault}"))?;
         Ok(*holder)
     })
 }
 
-/// What the agent of node `number` says of `address`: who has it, and why.
+/// Returns the holder of `address` and the cause of the last failover, as reported by node `number`.
 fn told(fleet: &Fleet, number: usize, address: IpAddr) -> Result<(String, String), String> {
     let status = fleet.status_of(number)?;
     let mut addresses = status.addresses.into_iter();
-    let found = addresses.find(|one| one.address == address.to_string());
-    let holders = found.ok_or("the VIP is not in the status")?.holders;
+    let vip = addresses.find(|vip| vip.address == address.to_string());
+    let holders = vip.ok_or("the VIP is not in the status")?.holders;
     match holders.as_slice() {
         [holder] => Ok((holder.node_id.clone(), holder.cause.clone())),
         other => Err(format!("{other:?}")),
     }
 }
 
-fn wait_problem(fleet: &Fleet, id: &str, is_there: bool) {
+fn wait_problem(fleet: &Fleet, id: &str, should_exist: bool) {
     wait_for("the problem appears or clears", PATIENCE, || {
         let problems = fleet.status_of(1)?.problems;
         let ids: Vec<_> = problems.into_iter().map(|problem| problem.id).collect();
-        let is_it = ids.iter().any(|found| found == id) == is_there;
-        is_it.then_some(()).ok_or_else(|| format!("{id}: {ids:?}"))
+        let is_expected = ids.iter().any(|reported| reported == id) == should_exist;
+        is_expected.then_some(()).ok_or_else(|| format!("{id}: {ids:?}"))
     });
 }
 
 #[test]
 #[ignore = "needs root"]
-fn an_address_is_always_at_a_load_balancer_that_serves() {
+fn vip_fails_over_to_a_healthy_node() {
     if !has("keepalived") {
         return;
     }
     let fleet = Fleet::builder().start();
     for number in fleet.numbers() {
         let mut ip = Command::new("ip");
-        let own = format!("fd77::{number}/64");
-        ip.args(["address", "add", &own, "dev", "eth0", "nodad"]);
+        let node_address = format!("fd77::{number}/64");
+        ip.args(["address", "add", &node_address, "dev", "eth0", "nodad"]);
         fleet.node(number).namespace().output(&mut ip);
     }
     let mut ip = Command::new("ip");
     ip.args(["address", "add", "fd77::100/64", "dev", "eth0", "nodad"]);
     fleet.outside().output(&mut ip);
 
-    let owned = fleet.spec("first") + "addresses: [{ip: 10.77.0.12}]\n";
-    let refused = fleet.client().apply(&owned, &[]).expect_code(2);
-    assert!(refused.stderr.contains("n2's own address"), "{refused}");
+    let conflicting_spec = fleet.spec("first") + "addresses: [{ip: 10.77.0.12}]\n";
+    let rejected = fleet.client().apply(&conflicting_spec, &[]).expect_code(2);
+    assert!(rejected.stderr.contains("n2's own address"), "{rejected}");
 
-    let misspelt = fleet.spec("first") + "addresses: [{ip: 10.78.0.50}]\n";
-    let warned = fleet.client().apply(&misspelt, &[]).expect_code(0);
+    let wrong_subnet_spec = fleet.spec("first") + "addresses: [{ip: 10.78.0.50}]\n";
+    let warned = fleet.client().apply(&wrong_subnet_spec, &[]).expect_code(0);
     let warning = "has no interface in the network of 10.78.0.50";
     assert!(warned.stderr.contains(warning), "{warned}");
     wait_for("the status names the cause", PATIENCE, || {
@@ -102,77 +102,77 @@ fn an_address_is_always_at_a_load_balancer_that_serves() {
     wait_problem(&fleet, "address-nowhere", true);
     fleet.network().let_vrrp(false);
     for number in fleet.numbers() {
-        // As after a boot, another program has the id that keepalived had.
-        let files = fleet.node(number).settings().data().join("vrrp");
+        // Simulate a reboot: the stale PID file now names an unrelated process.
+        let vrrp_dir = fleet.node(number).settings().data().join("vrrp");
         wait_for("the agent has written its files", PATIENCE, || {
-            std::fs::write(files.join("vrrp.pid"), "1\n").map_err(|error| error.to_string())
+            std::fs::write(vrrp_dir.join("vrrp.pid"), "1\n").map_err(|error| error.to_string())
         });
         drop(fleet.start_vrrp(number));
     }
     wait_problem(&fleet, "address-twice", true);
     fleet.network().let_vrrp(true);
     wait_problem(&fleet, "address-twice", false);
-    let (four, six) = (IpAddr::from(FREE[0]), SIX.parse().expect("an address"));
+    let (ipv4_vip, ipv6_vip) = (IpAddr::from(FREE[0]), SIX.parse().expect("an address"));
     let all = fleet.numbers();
-    // Once all can have them they are shared, and nothing is left to move.
+    // Once every node is eligible, the VIPs are spread over two nodes and no further failover is pending.
     wait_for("the VIPs are on different nodes", PATIENCE, || {
-        let [one, other] = [four, six].map(|address| wait_at(&fleet, address, &all));
-        (one != other).then_some(()).ok_or("one node holds both")
+        let [ipv4_holder, ipv6_holder] = [ipv4_vip, ipv6_vip].map(|address| wait_at(&fleet, address, &all));
+        (ipv4_holder != ipv6_holder).then_some(()).ok_or("one node holds both")
     });
-    let first = wait_at(&fleet, four, &all);
+    let first = wait_at(&fleet, ipv4_vip, &all);
     wait_problem(&fleet, "address-not-served", false);
     wait_problem(&fleet, "address-nowhere", false);
 
-    // A drained node has none, and a single address does not come back by itself.
+    // A drained node holds no VIP, and a single VIP does not fail back automatically.
     let id = fleet.node(first).id().to_owned();
     let others = fleet.but(&[first]);
     let drained = fleet.client().run(&["node", "drain", &id]);
     drained.expect_code(0);
-    wait_at(&fleet, six, &others);
-    let second = wait_at(&fleet, four, &others);
+    wait_at(&fleet, ipv6_vip, &others);
+    let second = wait_at(&fleet, ipv4_vip, &others);
     wait_for("the status gives the cause", PATIENCE, || {
-        let told = told(&fleet, 1, four)?;
+        let reported = told(&fleet, 1, ipv4_vip)?;
         let expected = (
             fleet.node(second).id().to_owned(),
             format!("{id} is drained"),
         );
-        (told == expected).then_some(()).ok_or(format!("{told:?}"))
+        (reported == expected).then_some(()).ok_or(format!("{reported:?}"))
     });
     fleet.client().run(&["node", "undrain", &id]).expect_code(0);
 
-    // The agents are cut in two, and VRRP passes: nobody takes the address from the node that they do not hear.
+    // Partition the agents but not VRRP. No node may take the VIP from the unreachable holder.
     fleet.cut(second);
     wait_for("the holder is reported as unreachable", PATIENCE, || {
         let problems = fleet.status_of(first)?.problems;
         let mut causes = problems.iter().map(|problem| &problem.cause);
-        let is_told = causes.any(|cause| cause.contains("may have it still"));
-        is_told.then_some(()).ok_or(format!("{problems:?}"))
+        let is_reported = causes.any(|cause| cause.contains("may have it still"));
+        is_reported.then_some(()).ok_or(format!("{problems:?}"))
     });
     while_it_lasts(Instant::now(), Duration::from_secs(2), || {
-        assert_eq!(fleet.at(four), [second]);
+        assert_eq!(fleet.at(ipv4_vip), [second]);
     });
     fleet.heal(second);
     fleet.wait_formed();
 
-    // Without agents, too: HAProxy dies on one node, then a machine is gone.
+    // Failover also works without agents: first HAProxy dies on one node, then a whole machine is lost.
     fleet
         .numbers()
         .into_iter()
         .for_each(|number| fleet.kill_agent(number));
-    assert_eq!(fleet.at(four), [second]);
+    assert_eq!(fleet.at(ipv4_vip), [second]);
     fleet.node(second).haproxy().kill();
-    let third = wait_at(&fleet, four, &fleet.but(&[second]));
+    let third = wait_at(&fleet, ipv4_vip, &fleet.but(&[second]));
     fleet.unplug(third);
     let last = fleet.but(&[second, third]);
-    let begun = Instant::now();
+    let started = Instant::now();
     wait_for("another node responds", PATIENCE, || {
-        let there = SocketAddr::new(four, 80);
-        ask_from(fleet.outside(), there, Duration::from_millis(200))
+        let target = SocketAddr::new(ipv4_vip, 80);
+        ask_from(fleet.outside(), target, Duration::from_millis(200))
             .map_err(|fault| fault.to_string())
     });
     assert!(
-        fleet.at(four).contains(&last[0]),
+        fleet.at(ipv4_vip).contains(&last[0]),
         "after {:?}",
-        begun.elapsed()
+        started.elapsed()
     );
 }

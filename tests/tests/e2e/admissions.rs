@@ -1,4 +1,4 @@
-//! The record of certified users and nodes, what revocation does with it, and access that expires.
+//! The admission record of certified users and nodes, its use in revocation, and temporary access.
 
 use hafleet_api::v1;
 use hafleet_tests::client::Finished;
@@ -7,7 +7,7 @@ use hafleet_tests::machine::previous_hafleet;
 use hafleet_tests::{Client, Fleet, wait_until};
 use serde_json::Value;
 
-/// Gives `fleet` an intermediate CA, so that its agents can certify.
+/// Creates an intermediate CA in `fleet`, so that its agents can issue certificates.
 fn add_intermediate(fleet: &Fleet) {
     let authority = fleet.authority().directory().display().to_string();
     let created = fleet
@@ -15,12 +15,12 @@ fn add_intermediate(fleet: &Fleet) {
         .run(&["pki", "issuer", "--authority", &authority]);
     created.expect_code(0);
     wait_until("every node has the intermediate CA", PATIENCE, || {
-        let has_it = |number| {
+        let has_intermediate = |number| {
             fleet
                 .status_of(number)
                 .is_ok_and(|status| !status.issuer.is_empty())
         };
-        fleet.numbers().into_iter().all(has_it)
+        fleet.numbers().into_iter().all(has_intermediate)
     });
 }
 
@@ -34,13 +34,13 @@ fn issue(fleet: &Fleet, admin: &Client<'_>, name: &str, options: &[&str]) -> Fin
 fn join(fleet: &Fleet, token: &str, node: &str) -> Finished {
     let token = fleet.scratch().file("token", token).display().to_string();
     let out = fleet.scratch().path().join(node).display().to_string();
-    let newcomer = Client {
+    let joining_node = Client {
         namespace: Some(fleet.outside()),
         endpoints: Vec::new(),
         identity: None,
         scratch: fleet.scratch(),
     };
-    newcomer.run(&[
+    joining_node.run(&[
         "pki",
         "join",
         "--token-file",
@@ -54,7 +54,7 @@ fn join(fleet: &Fleet, token: &str, node: &str) -> Finished {
 
 #[test]
 #[ignore = "needs root"]
-fn revoking_an_admin_cancels_tokens_and_lists_admissions_without_a_quorum() {
+fn revoking_an_admin_cancels_tokens_and_lists_admissions_without_quorum() {
     let fleet = Fleet::builder().start();
     add_intermediate(&fleet);
     let (ada, bob) = (fleet.client_of(1), fleet.client_as("bob", &[2]));
@@ -64,9 +64,9 @@ fn revoking_an_admin_cancels_tokens_and_lists_admissions_without_a_quorum() {
     let token = |admin: &Client<'_>| admin.run(&["pki", "token", "create"]).expect_code(0).stdout;
     join(&fleet, &token(&bob), "n8").expect_code(0);
     let (unused, on_stopped_node) = (token(&fleet.client_as("bob", &[1])), token(&bob));
-    let of_ada = token(&ada);
+    let ada_token = token(&ada);
 
-    // Node 1 learns the record in the background, and keeps it over a restart.
+    // Node 1 receives the record in the background and keeps it across a restart.
     let record = fleet.node(1).settings().data().join("admissions.json");
     wait_until("node 1 has stored the record", PATIENCE, || {
         std::fs::read_to_string(&record).is_ok_and(|text| text.contains("node/n8"))
@@ -90,7 +90,7 @@ fn revoking_an_admin_cancels_tokens_and_lists_admissions_without_a_quorum() {
     }
     revoked.expect_complaint(&["cannot list everything", "n2: unreachable"]);
     join(&fleet, &unused, "n9").expect_refusal(3, &["cancelled"]);
-    join(&fleet, &of_ada, "n10").expect_code(0);
+    join(&fleet, &ada_token, "n10").expect_code(0);
 
     fleet.restart(2);
     wait_until("node 2 has the revocation list", PATIENCE, || {
@@ -145,13 +145,13 @@ fn revoked_admin_gets_no_certificate_from_a_node_that_was_down() {
         issue(&fleet, &fleet.client_of(1), name, &["--role", "admin"]).expect_code(0);
     }
     fleet.kill_agent(3);
-    // An admin's own name is revoked last, wherever it stands.
+    // The caller's own name is revoked last, regardless of the argument order.
     let revoke = ["pki", "revoke", "--person", "bob", "--person", "eve"];
     fleet.client_as("bob", &[1]).run(&revoke).expect_code(0);
     let eve = fleet.client_as("eve", &[3]);
     std::thread::scope(|scope| {
         scope.spawn(|| fleet.restart(3));
-        // No pause between attempts: the gap was a fraction of a second.
+        // Retry without a delay, because the window for this race is a fraction of a second.
         let deadline = std::time::Instant::now() + PATIENCE;
         loop {
             let attempt = issue(&fleet, &eve, "backdoor", &["--role", "admin"]);
@@ -207,7 +207,7 @@ fn temporary_access_cannot_be_extended() {
 
 #[test]
 #[ignore = "needs root"]
-fn released_agent_gets_no_temporary_certificate_and_no_spec_with_many_aliases() {
+fn old_agent_is_protected_from_temporary_certificates_and_many_aliases() {
     let Some(previous) = previous_hafleet() else {
         return eprintln!("skipped: HAFLEET_PREVIOUS is not set");
     };

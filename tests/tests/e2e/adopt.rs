@@ -1,5 +1,5 @@
-//! Whoever already runs HAProxy moves in: the one that serves is taken over under load, and given back, on machines as
-//! distributions and containers have them.
+//! `hafleet adopt`: taking over a running HAProxy under load and undoing that, on Debian, on Red Hat and in a
+//! container.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,15 +13,15 @@ use hafleet_tests::{machine, wait_for, wait_until};
 const PATIENCE: Duration = Duration::from_secs(30);
 const CONFIG: &str = "/etc/haproxy/haproxy.cfg";
 
-/// The first section of Debian's own file.
+/// The `global` section of Debian's default configuration.
 const DEBIAN: &str = "global\n\tlog /dev/log\tlocal0\n\tchroot /var/lib/haproxy\n\t\
                       stats socket /run/haproxy/admin.sock mode 660 level admin\n\tstats timeout 30s\n\tuser haproxy\n\t\
                       group haproxy\n\tdaemon\n\n";
 const SOCKET: &str = "/run/haproxy/admin.sock";
 
 fn begin_fleet(machine: &Existing) {
-    let begun = machine.hafleet(&["init", "--fleet", "shop"]).expect_code(0);
-    begun.expect(&[
+    let output = machine.hafleet(&["init", "--fleet", "shop"]).expect_code(0);
+    output.expect(&[
         "lb1 of fleet shop",
         "haproxy.service serves here",
         "hafleet adopt",
@@ -34,34 +34,34 @@ fn begin_fleet(machine: &Existing) {
 
 #[test]
 #[ignore = "needs root"]
-fn debians_haproxy_is_taken_over_and_given_back_under_load() {
+fn debian_haproxy_is_adopted_and_restored_under_load() {
     let site = Site::new();
-    // Names may stand in quotes, as some roles write them.
-    let serving = Site::serving()
+    // Some configuration management roles quote section names.
+    let sections = Site::serving()
         .replace("frontend web", "frontend \"web\"")
         .replace("backend site", "backend \"site\"");
-    let text = DEBIAN.to_owned() + &serving;
+    let text = DEBIAN.to_owned() + &sections;
     let Some(machine) = site.machine(1, Way::Debian, &[("haproxy/haproxy.cfg", &text)]) else {
         return;
     };
-    let refused = machine.hafleet(&["adopt", "--yes"]).expect_code(3);
-    refused.expect(&["no node of a fleet yet", "hafleet init --join"]);
+    let rejected = machine.hafleet(&["adopt", "--yes"]).expect_code(3);
+    rejected.expect(&["no node of a fleet yet", "hafleet init --join"]);
     let issue = "cd /root && hafleet pki issue --person eve --out eve";
     let missing = machine.run("sh", &["-c", issue]).expect_code(2);
     missing.expect(&["./pki", "/etc/hafleet/authority", "--authority"]);
-    // A service would run as root what lies where everybody can write.
-    let elsewhere = "cp /usr/local/bin/hafleet /tmp && /tmp/hafleet init --fleet shop";
-    let refused = machine.run("sh", &["-c", elsewhere]).expect_code(2);
-    refused.expect(&["others than root can write /tmp", "/usr/local/bin/hafleet"]);
+    // The service would run a binary from a world-writable directory as root.
+    let init_from_tmp = "cp /usr/local/bin/hafleet /tmp && /tmp/hafleet init --fleet shop";
+    let rejected = machine.run("sh", &["-c", init_from_tmp]).expect_code(2);
+    rejected.expect(&["others than root can write /tmp", "/usr/local/bin/hafleet"]);
     begin_fleet(&machine);
     machine.run("sh", &["-c", issue]).expect_code(0);
 
-    // A file that HAProxy has not read would come into force.
+    // Adoption would activate changes to the file that HAProxy has not loaded yet.
     machine
         .systemd
         .write(CONFIG, &text.replace("50000", "40000"));
-    let refused = machine.hafleet(&["adopt", "--yes"]).expect_code(3);
-    refused.expect(&[
+    let rejected = machine.hafleet(&["adopt", "--yes"]).expect_code(3);
+    rejected.expect(&[
         "Nothing was changed",
         "saved after HAProxy last read it",
         "systemctl reload haproxy.service",
@@ -79,16 +79,16 @@ fn debians_haproxy_is_taken_over_and_given_back_under_load() {
             .trim(),
         ""
     );
-    // Anybody's program can have this name.
-    let named =
+    // Any user can name a program `haproxy`.
+    let start_impostor =
         "cp /bin/sleep /tmp/haproxy && { setsid /tmp/haproxy 600 >/dev/null 2>&1 & echo $!; }";
-    let named = machine.run("sh", &["-c", named]).expect_code(0);
-    let refused = machine.hafleet(&["adopt", "--dry-run", "--pid", named.text.trim()]);
-    refused
+    let impostor = machine.run("sh", &["-c", start_impostor]).expect_code(0);
+    let rejected = machine.hafleet(&["adopt", "--dry-run", "--pid", impostor.text.trim()]);
+    rejected
         .expect_code(3)
         .expect(&["was not run", "others than root can write /tmp"]);
-    let looked = machine.hafleet(&["adopt", "--dry-run"]).expect_code(0);
-    looked.expect(&[
+    let dry_run = machine.hafleet(&["adopt", "--dry-run"]).expect_code(0);
+    dry_run.expect(&[
         "was not run: its program is /tmp/haproxy",
         "haproxy.service serves on port 80: HAProxy 2.",
         "stats socket /var/lib/haproxy/haproxy-1.sock",
@@ -110,8 +110,8 @@ fn debians_haproxy_is_taken_over_and_given_back_under_load() {
     assert_eq!(machine.read(&format!("{CONFIG}.before-hafleet")), text);
     assert!(machine.read(CONFIG).contains("haproxy-1.sock"));
 
-    // The agent finds it as it would leave it, and a server that was out of service stays so.
-    let serving = machine.serving_process(SOCKET);
+    // The agent needs no reload when it starts, and the server in maintenance keeps its state.
+    let process = machine.serving_process(SOCKET);
     wait_for("the fleet reports HAProxy as up", PATIENCE, || {
         let status = machine.hafleet(&["status"]);
         match status.code == Some(0) && status.text.contains("up 2.") {
@@ -119,23 +119,23 @@ fn debians_haproxy_is_taken_over_and_given_back_under_load() {
             false => Err(status.text),
         }
     });
-    assert_eq!(machine.serving_process(SOCKET), serving);
+    assert_eq!(machine.serving_process(SOCKET), process);
     // A service or a cron job may have no `HOME`.
-    let bare = "env -i PATH=$PATH hafleet certificate list";
-    machine.run("sh", &["-c", bare]).expect_code(0);
+    let without_home = "env -i PATH=$PATH hafleet certificate list";
+    machine.run("sh", &["-c", without_home]).expect_code(0);
     machine
         .hafleet(&["adopt"])
         .expect_code(3)
         .expect(&["was taken over on", "--undo"]);
 
-    // It becomes the fleet's spec, and is changed as any other.
+    // The adopted configuration becomes the fleet's spec and accepts ordinary commands.
     let merged = machine
         .hafleet(&["adopt", "--merge", "--yes"])
         .expect_code(0);
     merged.expect(&["their spec now", "None was reloaded"]);
-    assert_eq!(machine.serving_process(SOCKET), serving);
-    let found = machine.hafleet(&["server", "ready", "site/site1"]);
-    found.expect_code(0).expect(&["is back in service already"]);
+    assert_eq!(machine.serving_process(SOCKET), process);
+    let ready = machine.hafleet(&["server", "ready", "site/site1"]);
+    ready.expect_code(0).expect(&["is back in service already"]);
 
     let load = site.load(&[&machine], 300);
     let undone = machine
@@ -163,12 +163,12 @@ fn debians_haproxy_is_taken_over_and_given_back_under_load() {
 
 #[test]
 #[ignore = "needs root"]
-fn red_hats_two_sources_become_one_under_load() {
+fn red_hat_config_files_are_merged_under_load() {
     let site = Site::new();
     let global = "global\n    log 127.0.0.1 local2\n    chroot /var/lib/haproxy\n    pidfile /run/haproxy.pid\n    user haproxy\n    \
                   group haproxy\n    daemon\n    stats socket /var/lib/haproxy/stats\n\n";
-    let serving = Site::serving();
-    let (defaults, sections) = serving.split_at(serving.find("frontend").expect("a frontend"));
+    let config = Site::serving();
+    let (defaults, sections) = config.split_at(config.find("frontend").expect("a frontend"));
     let sections = sections.replace(":8001", ":\"$SITE_PORT\"");
     let tls = "\tbind :80\n\tbind :443 ssl crt /etc/haproxy/shop.pem\n";
     let sections = sections.replace("\tbind :80\n", tls);
@@ -184,10 +184,10 @@ fn red_hats_two_sources_become_one_under_load() {
     let Some(machine) = site.packaged_machine(1, Way::RedHat, &files) else {
         return;
     };
-    // Not all is root's: the agent needs the rights to leave that so, and to read it.
-    let others = "chown root:haproxy /etc/haproxy/haproxy.cfg && chmod 640 /etc/haproxy/haproxy.cfg && \
+    // Some files are not owned by root. The agent needs the capabilities to read them and to preserve their ownership.
+    let change_owners = "chown root:haproxy /etc/haproxy/haproxy.cfg && chmod 640 /etc/haproxy/haproxy.cfg && \
                   chown daemon /etc/haproxy/shop.pem && chmod 600 /etc/haproxy/shop.pem";
-    machine.run("sh", &["-c", others]).expect_code(0);
+    machine.run("sh", &["-c", change_owners]).expect_code(0);
     begin_fleet(&machine);
     let load = site.load(&[&machine], 300);
     let adopted = machine.hafleet(&["adopt", "--yes"]).expect_code(0);
@@ -202,7 +202,7 @@ fn red_hats_two_sources_become_one_under_load() {
     assert!(!machine.systemd.file(shop).exists());
     assert_eq!(machine.read(&format!("{shop}.before-hafleet")), sections);
 
-    // A change of the fleet's reaches it, with the service's variable in it.
+    // A spec change reaches the node, and the environment variable of the service still expands.
     machine
         .hafleet(&["adopt", "--merge", "--yes"])
         .expect_code(0);
@@ -226,10 +226,10 @@ fn red_hats_two_sources_become_one_under_load() {
     site.wait_served(&machine);
 }
 
-/// An upgrade of the package gives the agent the rights that the first version of `adopt` did not.
+/// Checks that a package upgrade grants the capabilities that the first release of `adopt` omitted.
 fn upgrade(machine: &Existing, spec: &str) {
     const RIGHTS: &str = "/etc/systemd/system/hafleet.service.d/adopted.conf";
-    let old = "[Service]\nUser=root\nGroup=root\n\
+    let old_drop_in = "[Service]\nUser=root\nGroup=root\n\
                CapabilityBoundingSet=CAP_SYS_PTRACE CAP_DAC_OVERRIDE CAP_DAC_READ_SEARCH CAP_CHOWN CAP_FOWNER CAP_KILL\n\
                ReadWritePaths=/etc/haproxy /var/lib/haproxy\n\
                UnsetEnvironment=HAFLEET_AGENT_HAPROXY__RUNTIME_DIR HAFLEET_AGENT_HAPROXY__SECRETS_DIR\n";
@@ -248,7 +248,7 @@ fn upgrade(machine: &Existing, spec: &str) {
         .systemd
         .write("/root/spec.yaml", &spec.replace("50000", "30000"));
     let apply = || machine.hafleet(&["apply", "/root/spec.yaml", "--wait", "20s"]);
-    machine.systemd.write(RIGHTS, old);
+    machine.systemd.write(RIGHTS, old_drop_in);
     restart();
     assert_ne!(
         apply().code,
@@ -257,24 +257,24 @@ fn upgrade(machine: &Existing, spec: &str) {
     );
 
     let packaging = machine::repository().join("deploy/debian");
-    for (file, to) in [
+    for (file, destination) in [
         ("postinst", "/root/postinst"),
         ("hafleet.sysusers", "/etc/sysusers.d/hafleet.conf"),
     ] {
         let text = fs::read_to_string(packaging.join(file)).expect("a packaging file");
-        machine.systemd.write(to, &text);
+        machine.systemd.write(destination, &text);
     }
     for _ in 0..2 {
-        let words = ["/root/postinst", "configure", "0.2.0"];
-        machine.run("sh", &words).expect_code(0);
+        let args = ["/root/postinst", "configure", "0.2.0"];
+        machine.run("sh", &args).expect_code(0);
     }
     assert_eq!(machine.read(RIGHTS).matches("CAP_SETUID").count(), 1);
     restart();
     apply().expect_code(0).expect(&["runs on"]);
 }
 
-/// What the official image does, as far as its HAProxy can tell: it is process 1, an ordinary user from the start, with a root of
-/// its own, its configuration mounted to be read only, and no runtime socket.
+/// Imitates the official HAProxy image: PID 1, an unprivileged user from the start, private mounts, a read-only
+/// configuration and no runtime socket.
 const CONTAINER: &str = "exec unshare --mount --pid --fork --kill-child --mount-proc sh -c '\
     mount -t tmpfs tmpfs /usr/local/etc && mkdir /usr/local/etc/haproxy && \
     mount --bind /etc/proxy /usr/local/etc/haproxy && mount -o remount,bind,ro /usr/local/etc/haproxy && \
@@ -283,7 +283,7 @@ const CONTAINER: &str = "exec unshare --mount --pid --fork --kill-child --mount-
 
 #[test]
 #[ignore = "needs root"]
-fn a_containers_haproxy_is_taken_over_under_load() {
+fn containerized_haproxy_is_adopted_under_load() {
     let site = Site::new();
     let text = format!("global\n    maxconn 4000\n\n{}", Site::serving());
     let unit = "[Service]\nExecStart=/bin/sh /etc/proxy.sh\nRestart=always\n";
@@ -291,11 +291,11 @@ fn a_containers_haproxy_is_taken_over_under_load() {
         ("proxy/haproxy.cfg", text.as_str()),
         ("proxy.sh", CONTAINER),
     ];
-    let agents = AgentsUnit::new(&BTreeMap::new());
-    let own = agents.files();
+    let agent_unit = AgentsUnit::new(&BTreeMap::new());
+    let agent_files = agent_unit.files();
     let services = [
         ("proxy.service", unit, files.as_slice()),
-        agents.service(&own),
+        agent_unit.service(&agent_files),
     ];
     let Some(machine) = site.bare_machine(1, &services) else {
         return;
@@ -323,7 +323,7 @@ fn a_containers_haproxy_is_taken_over_under_load() {
     applied.expect_code(0).expect(&["runs on"]);
     load.stop_whole();
 
-    // Whoever runs containers starts it anew, and it is found again.
+    // The agent finds HAProxy again after the container runtime restarts it.
     machine.systemd.order(&["restart", "proxy.service"]);
     site.wait_served(&machine);
     wait_for("the agent finds the new HAProxy", PATIENCE, || {
@@ -340,10 +340,10 @@ fn a_containers_haproxy_is_taken_over_under_load() {
     site.wait_served(&machine);
 }
 
-/// Two load balancers have no majority when one is gone. A small machine without HAProxy gives them one.
+/// A two-node fleet loses its quorum when one node fails. A witness, which runs no HAProxy, provides the third vote.
 #[test]
 #[ignore = "needs root"]
-fn a_witness_joins_by_one_command() {
+fn witness_joins_with_one_command() {
     let site = Site::new();
     let machines = [1, 2].map(|number| site.bare_machine(number, &[]));
     let [Some(first), Some(witness)] = &machines else {
@@ -359,6 +359,6 @@ fn a_witness_joins_by_one_command() {
     joined.expect(&["lb2, a witness, of fleet shop", "hafleet node list"]);
     let nodes = first.hafleet(&["nodes"]).expect_code(0);
     nodes.expect(&["live, witness"]);
-    let runs = witness.run("pgrep", &["-x", "haproxy"]);
-    assert_eq!(runs.code, Some(1), "{}", runs.text);
+    let pgrep = witness.run("pgrep", &["-x", "haproxy"]);
+    assert_eq!(pgrep.code, Some(1), "{}", pgrep.text);
 }

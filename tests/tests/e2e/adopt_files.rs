@@ -1,5 +1,7 @@
-//! Three load balancers whose haproxy.cfg names maps, lists, Lua and pages, one of which differs, become a fleet: no node gets another's
-//! file without a word, and a new one has what most have.
+//! Adoption of three load balancers whose haproxy.cfg references maps, lists, Lua and error pages.
+//!
+//! One map differs between the nodes. No node may silently receive another node's version, and the most common version
+//! becomes the default.
 
 use std::time::Duration;
 
@@ -15,25 +17,23 @@ const RULES: &str = "\tbind :80\n\terrorfile 503 /etc/haproxy/503.http\n\
     \thttp-request return status 200 content-type text/plain lf-string \"%[path,map(/etc/haproxy/who.map,nobody)] %[lua.hello]\" if { path_beg /who }\n";
 const HELLO: &str = "core.register_fetches(\"hello\", function(txn) return \"hello\" end)\n";
 
-/// What `machine` answers to `/who`.
 fn who(machine: &Existing) -> String {
     machine.run("curl", &["-s", "localhost/who"]).text
 }
 
-/// Waits until it is `expected`.
 fn wait_who(machine: &Existing, expected: &str) {
     wait_for("/who returns the expected body", PATIENCE, || {
-        let answer = who(machine);
-        match answer == expected {
+        let body = who(machine);
+        match body == expected {
             true => Ok(()),
-            false => Err(answer),
+            false => Err(body),
         }
     });
 }
 
 #[test]
 #[ignore = "needs root"]
-fn files_come_with_the_configurations_that_name_them() {
+fn referenced_files_are_adopted_with_the_config() {
     let site = Site::new();
     let text = GLOBAL.to_owned() + &Site::serving().replace("\tbind :80\n", RULES);
     let page = "HTTP/1.0 503 Sorry\r\nContent-Length: 0\r\n\r\n";
@@ -85,7 +85,7 @@ fn files_come_with_the_configurations_that_name_them() {
         (lb3, "other hello"),
     ] {
         wait_who(machine, expected);
-        // HAProxy reads the fleet's.
+        // HAProxy now reads the fleet's copy, so changing the original has no effect.
         machine
             .systemd
             .write("/etc/haproxy/who.map", "/who nobody\n");
@@ -97,7 +97,7 @@ fn files_come_with_the_configurations_that_name_them() {
         "-f /etc/haproxy/secret.lst",
     ]);
 
-    // Whoever settles the difference gives the file of one to all.
+    // Settling the difference distributes one node's version to all nodes.
     lb1.hafleet(&["adopt", "--settle", "1=lb3"]).expect_code(0);
     for machine in &machines {
         wait_who(machine, "other hello");
@@ -110,7 +110,7 @@ fn files_come_with_the_configurations_that_name_them() {
     assert_eq!(lb3.read(CONFIG), text);
     wait_who(lb3, "nobody hello");
 
-    // The same of one file, in a spec with fields.
+    // `spec import` also includes the files when it converts a single configuration to a structured spec.
     let import =
         "cd /root && hafleet spec import /etc/haproxy/haproxy.cfg.before-hafleet > shop.yaml";
     lb1.run("sh", &["-c", import]).expect_code(0);

@@ -1,4 +1,4 @@
-//! Problems of agents: their files, their paths to each other, and who is there.
+//! Scenarios for agent configuration, connectivity and membership.
 
 use std::fs;
 use std::net::TcpListener;
@@ -11,7 +11,7 @@ use hafleet_tests::{Fleet, is_long};
 
 use super::scene::{Entry, Scene, Undo, entry};
 
-/// Those of files.
+/// Problems caused by `agent.toml` or by the files that it references.
 pub(crate) const WRITTEN: &[Entry] = &[
     entry("lb-agent-user-unknown", |scene| {
         let part =
@@ -45,7 +45,7 @@ pub(crate) const WRITTEN: &[Entry] = &[
     entry("scrape-token-refused", open_token),
 ];
 
-/// Those of who is there. A clone is told of for most of a minute after it is gone.
+/// Problems with connectivity and node identity. A duplicate node is still reported for almost a minute after it stops.
 pub(crate) const THERE: &[Entry] = &[
     entry("path-cut", |scene| {
         let [one, other] = [1, 2].map(|number| scene.fleet.node(number).address());
@@ -58,7 +58,7 @@ pub(crate) const THERE: &[Entry] = &[
         Box::new(move || {
             drop(clone);
             if !is_long() {
-                // It remembers whom it refused.
+                // Restart the original, which remembers the duplicate that it rejected.
                 scene.fleet.restart(3);
             }
         })
@@ -72,7 +72,7 @@ pub(crate) const THERE: &[Entry] = &[
     .clients(|scene| scene.fail(&[1], 8080)),
 ];
 
-/// One after the other.
+/// Scenarios that stop or replace an agent. They must run separately.
 pub(crate) const GONE: &[Entry] = &[
     entry("node-silent", |scene| {
         scene.fleet.kill_agent(3);
@@ -107,38 +107,38 @@ pub(crate) const GONE: &[Entry] = &[
     }),
 ];
 
-fn elb(scene: &Scene<'_>, number: usize, more: &str) -> String {
+fn elb(scene: &Scene<'_>, number: usize, extra_config: &str) -> String {
     let address = scene.fleet.node(number).address();
-    format!("[elb]\nlisten = \"{address}:7442\"\n{more}")
+    format!("[elb]\nlisten = \"{address}:7442\"\n{extra_config}")
 }
 
-/// The program as another version: as long, but for what it calls itself.
+/// Returns a copy of the binary with a different version string of the same length.
 fn other_version(fleet: &Fleet) -> PathBuf {
-    let other = fleet.scratch().new_path("other-version");
-    let own = env!("CARGO_PKG_VERSION");
-    let (most, last) = own.split_at(own.len() - 1);
+    let copy = fleet.scratch().new_path("other-version");
+    let version = env!("CARGO_PKG_VERSION");
+    let (prefix, last) = version.split_at(version.len() - 1);
     let last = if last == "9" { "8" } else { "9" };
-    let pattern = own.replace('.', "\\.");
+    let pattern = version.replace('.', "\\.");
     let edit =
-        format!("LC_ALL=C sed 's/{pattern}/{most}{last}/g' \"$0\" > \"$1\" && chmod 755 \"$1\"");
+        format!("LC_ALL=C sed 's/{pattern}/{prefix}{last}/g' \"$0\" > \"$1\" && chmod 755 \"$1\"");
     let status = Command::new("sh")
         .args(["-c", &edit])
         .arg(hafleet())
-        .arg(&other)
+        .arg(&copy)
         .status();
     assert!(status.expect("sh starts").success());
-    other
+    copy
 }
 
-/// The first line of a page of the book that has `words`.
-fn command(page: &str, words: &str) -> String {
+/// Returns the first line of the manual page `page` that contains `needle`.
+fn command(page: &str, needle: &str) -> String {
     let text = fs::read_to_string(repository().join("docs/src").join(page));
     let text = text.expect("a page of the manual");
-    let line = text.lines().find(|line| line.contains(words));
+    let line = text.lines().find(|line| line.contains(needle));
     line.expect("a command").to_owned()
 }
 
-/// Somebody makes a token that everybody may read, and then one as the book says.
+/// Creates a world-readable scrape token. The undo step replaces the token with the command from the manual.
 fn open_token<'s>(scene: &'s Scene<'_>) -> Undo<'s> {
     let file = token_of(scene.fleet.node(2).settings());
     let run = move |command: &str| {
@@ -149,7 +149,7 @@ fn open_token<'s>(scene: &'s Scene<'_>) -> Undo<'s> {
     run(&format!(
         "umask 022; rm {path}; openssl rand -hex 32 > {path}"
     ));
-    let figures = move || {
+    let scrape = move || {
         let token = fs::read_to_string(&file).expect("a token");
         let url = format!(
             "https://{}:7443/metrics?scope=",
@@ -164,13 +164,13 @@ fn open_token<'s>(scene: &'s Scene<'_>) -> Undo<'s> {
         ]);
         scene.fleet.client().finish(curl).stdout
     };
-    let refusal = figures();
-    assert!(refusal.contains("hafleet status"), "{refusal}");
+    let response = scrape();
+    assert!(response.contains("hafleet status"), "{response}");
     Box::new(move || {
-        // The tests' machine has no user of the agent's own.
-        let book = command("monitoring.md", "openssl rand").replace("-g hafleet", "-g root");
-        run(&book.replace("/etc/hafleet/scrape.token", &path));
-        assert!(figures().contains("hafleet_info"), "{}", figures());
+        // The test machine has no `hafleet` group.
+        let documented = command("monitoring.md", "openssl rand").replace("-g hafleet", "-g root");
+        run(&documented.replace("/etc/hafleet/scrape.token", &path));
+        assert!(scrape().contains("hafleet_info"), "{}", scrape());
         write_token(path.as_ref());
     })
 }

@@ -1,4 +1,4 @@
-//! Problems of a fleet that falls apart, and of its names.
+//! Scenarios for quorum loss, conflicts, lagging nodes and DNS records.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use hafleet_tests::wait_for;
 use super::machines::go_to;
 use super::scene::{Entry, Scene, Undo, entry};
 
-/// In a fleet of two.
+/// Scenarios for a two-node fleet.
 pub(crate) const HALVES: &[Entry] = &[
     entry("no-majority", |scene| {
         scene.fleet.kill_agent(2);
@@ -25,7 +25,7 @@ pub(crate) const HALVES: &[Entry] = &[
     entry("conflict", part),
 ];
 
-/// Both halves take a spec, since somebody has them forget each other.
+/// Partitions the fleet, removes each node from the other's membership, and applies a different spec on each side.
 fn part<'s>(scene: &'s Scene<'_>) -> Undo<'s> {
     let fleet = scene.fleet;
     fleet.cut_all();
@@ -53,30 +53,30 @@ fn part<'s>(scene: &'s Scene<'_>) -> Undo<'s> {
     Box::new(|| {
         wait_for("all conflicts are dismissed", PATIENCE, || {
             let status = scene.client().status()?;
-            let Some(lost) = status.conflicts.first() else {
+            let Some(conflict) = status.conflicts.first() else {
                 return Ok(());
             };
             let dismissed = scene
                 .client()
-                .run(&["spec", "conflicts", "dismiss", &lost.revision]);
+                .run(&["spec", "conflicts", "dismiss", &conflict.revision]);
             Err(dismissed.to_string())
         });
     })
 }
 
-/// In a fleet that does not reload.
+/// Scenarios for a fleet whose reloads are delayed by `reload_min_interval`.
 pub(crate) const BEHIND: &[Entry] = &[entry("node-behind", |scene| {
     scene.apply(&scene.spec.replace("first", "second"));
-    // It is one after a minute.
+    // The lag is reported only after a minute.
     let undo = go_to(scene, 100);
     Box::new(|| {
         undo();
-        // For what runs already nobody has to reload.
+        // Restoring the running spec needs no reload.
         scene.apply(&scene.spec);
     })
 })];
 
-/// The part of an agent's file with keys for a name server: one that it takes, and one that it does not know.
+/// Returns `agent.toml` text with two TSIG keys: one that the DNS server accepts and one that it does not know.
 pub(crate) fn keys(settings: &Settings) -> String {
     let key = |name: &str, secret: &str| {
         let file = settings.home.join(format!("{name}.key"));
@@ -86,10 +86,10 @@ pub(crate) fn keys(settings: &Settings) -> String {
     key("fleet", SECRET) + &key("stranger", &SECRET.replace('m', "n"))
 }
 
-/// A name server beside the servers of `fleet`, and a spec with the name `www.example.com`.
+/// Starts a DNS server outside the fleet, and returns it with a spec that publishes `www.example.com`.
 pub(crate) fn named(fleet: &Fleet) -> (Knot, String) {
-    let at = fleet.outside_address();
-    let knot = fleet.outside().run(|| Knot::start_at(at, [].into()));
+    let address = fleet.outside_address();
+    let knot = fleet.outside().run(|| Knot::start_at(address, [].into()));
     let record = record(&knot, "www.example.com", "fleet");
     let spec = format!("{}dns:\n  records:\n{record}", fleet.spec("first"));
     (knot, spec)
@@ -102,16 +102,16 @@ fn record(knot: &Knot, name: &str, key: &str) -> String {
     )
 }
 
-fn with_knot<T>(scene: &Scene<'_>, work: impl FnOnce(&mut Knot) -> T) -> T {
-    work(scene.knot.borrow_mut().as_mut().expect("a name server"))
+fn with_knot<T>(scene: &Scene<'_>, action: impl FnOnce(&mut Knot) -> T) -> T {
+    action(scene.knot.borrow_mut().as_mut().expect("a name server"))
 }
 
-/// Whether clients do not find `name`.
+/// Returns whether `name` has no address records.
 fn is_nowhere(scene: &Scene<'_>, name: &str) -> bool {
     with_knot(scene, |knot| knot.addresses(name)).is_empty()
 }
 
-/// What the leader finds wrong with names is told after 10 s.
+/// The leader reports DNS problems only after 10 s.
 const OF_NAMES: Duration = Duration::from_secs(25);
 
 pub(crate) const NAMES: &[Entry] = &[
@@ -124,7 +124,7 @@ pub(crate) const NAMES: &[Entry] = &[
     .clients(|scene| is_nowhere(scene, "api.example.com.")),
     entry("dns-not-as-wanted", |scene| {
         with_knot(scene, Knot::stop);
-        // Otherwise it is noticed when the name's lease is renewed.
+        // Force an update. Otherwise the leader notices the outage only when it renews the record's lease.
         scene.apply(&scene.spec.replace("ttl: 5s", "ttl: 6s"));
         Box::new(|| {
             let mut knot = scene.knot.take().expect("a name server");

@@ -1,4 +1,4 @@
-//! Fleets of which nothing is to be said, or of which nobody is left to say it.
+//! Monitoring of a healthy fleet, target discovery, and the alert for a fleet without agents.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -12,13 +12,12 @@ use hafleet_tests::{lasting, wait_for};
 
 use super::watched;
 
-/// Between two changes.
 const CHANGED: Duration = Duration::from_secs(5);
 
-/// Also when another machine takes the name of one that is gone.
+/// Covers spec changes, agent restarts, and a replacement machine that reuses a node ID.
 #[test]
 #[ignore = "needs root"]
-fn nothing_is_reported_of_a_healthy_fleet() {
+fn healthy_fleet_fires_no_alerts() {
     let fleet = watched().start();
     let prometheus = Prometheus::start(&fleet, Pace::Delivered);
     let mut revision = fleet.apply(1, &fleet.spec("first"));
@@ -34,9 +33,9 @@ fn nothing_is_reported_of_a_healthy_fleet() {
         rate: 100,
     };
     let load = Load::start(fleet.outside(), plan);
-    let (begun, mut round) = (Instant::now(), 0);
-    // Each agent is started again once, at least.
-    while begun.elapsed() < lasting(CHANGED * 5, Duration::from_secs(600)) {
+    let (started, mut round) = (Instant::now(), 0);
+    // Run long enough to restart each agent at least once.
+    while started.elapsed() < lasting(CHANGED * 5, Duration::from_secs(600)) {
         let number = round % 3 + 1;
         revision = fleet.apply(number, &fleet.spec(&format!("round-{round}")));
         fleet.wait_converged(&revision);
@@ -46,7 +45,7 @@ fn nothing_is_reported_of_a_healthy_fleet() {
             fleet.wait_formed();
         }
         round += 1;
-        let next = begun + CHANGED * u32::try_from(round).expect("a small number");
+        let next = started + CHANGED * u32::try_from(round).expect("a small number");
         hafleet_tests::while_it_lasts(
             Instant::now(),
             next.saturating_duration_since(Instant::now()),
@@ -66,19 +65,19 @@ fn nothing_is_reported_of_a_healthy_fleet() {
     replaced.start_agent();
     fleet.wait_formed();
     fleet.wait_converged(&revision);
-    // An agent that is being restarted does not answer meanwhile, and where it led, nobody does for a moment.
+    // A restarting agent is briefly unreachable, and the fleet briefly has no leader if that agent was the leader.
     for expression in [
         "count_over_time(ALERTS{alertstate=\"firing\"}[15m])",
         "count_over_time(hafleet:problem{id!~\"node-silent|no-leader\"}[15m])",
     ] {
-        let found = prometheus.series(expression);
-        assert!(found.is_empty(), "{found:#?}");
+        let series = prometheus.series(expression);
+        assert!(series.is_empty(), "{series:#?}");
     }
 }
 
 #[test]
 #[ignore = "needs root"]
-fn prometheus_finds_all_agents_though_one_is_down_and_no_removed_ones() {
+fn target_discovery_lists_down_agents_but_not_removed_ones() {
     let fleet = watched().start();
     fleet.node(1).terminate_agent();
     let prometheus = Prometheus::start(&fleet, Pace::Hurried);
@@ -88,7 +87,7 @@ fn prometheus_finds_all_agents_though_one_is_down_and_no_removed_ones() {
     client.run(&["node", "remove", "n1"]).expect_code(0);
     prometheus.wait("the removed node is no longer a target", "up", 2);
 
-    // When nobody is left, that is an alert.
+    // An alert fires when no agent is left.
     prometheus.wait(
         "the alert is inactive while agents are up",
         "ALERTS{alertname=\"HafleetNoAgent\"}",
@@ -103,10 +102,9 @@ fn prometheus_finds_all_agents_though_one_is_down_and_no_removed_ones() {
     );
 }
 
-/// What a scrape of a large fleet takes.
 #[test]
 #[ignore = "needs root"]
-fn two_thousand_servers_are_no_burden() {
+fn scrape_stays_small_with_two_thousand_servers() {
     let fleet = watched().nodes(1).start();
     let mut spec = "version: 1\nfrontends: [{name: web, binds: [{address: node, port: 8080}], default_backend: b0}]\nbackends:\n"
         .to_owned();
@@ -125,12 +123,12 @@ fn two_thousand_servers_are_no_burden() {
     let prometheus = Prometheus::start(&fleet, Pace::Delivered);
     prometheus.wait("the agent is scraped", "up == 1", 1);
     wait_for("all backends are exported", PATIENCE, || {
-        let there = prometheus.series("count(haproxy_backend_active_servers) == 300");
-        (there.len() == 1).then_some(()).ok_or("backends are missing")
+        let series = prometheus.series("count(haproxy_backend_active_servers) == 300");
+        (series.len() == 1).then_some(()).ok_or("backends are missing")
     });
     prometheus.wait("a scrape is small", "scrape_samples_scraped < 20000", 1);
 
-    let size = |query: &str, more: &[&str]| {
+    let size = |query: &str, extra_args: &[&str]| {
         let mut curl = Command::new("curl");
         let token = format!("Authorization: Bearer {TOKEN}");
         curl.args([
@@ -142,7 +140,7 @@ fn two_thousand_servers_are_no_burden() {
             "-H",
             &token,
         ])
-        .args(more);
+        .args(extra_args);
         curl.arg(format!(
             "https://{}:7443/metrics{query}",
             fleet.node(1).address()
@@ -155,6 +153,6 @@ fn two_thousand_servers_are_no_burden() {
         backends < 3_000_000 && backends * 4 < all,
         "{backends} of {all} bytes"
     );
-    let short = size("", &["--compressed"]);
-    assert!(short * 10 < all, "{short} of {all} bytes");
+    let compressed = size("", &["--compressed"]);
+    assert!(compressed * 10 < all, "{compressed} of {all} bytes");
 }

@@ -1,4 +1,4 @@
-//! Problems of machines, clocks and what people do by hand.
+//! Scenarios for hosts, clocks and manual overrides.
 
 use hafleet_tests::{clock, disk, is_long};
 use rustix::process::Signal;
@@ -21,7 +21,8 @@ pub(crate) const BROKEN: &[Entry] = &[
     .clients(|scene| scene.fail(&[3], 8080)),
 ];
 
-/// The clock of node 3 is so many seconds ahead. Agents compare theirs twice a minute, and when a weight changes.
+/// Sets the clock of node 3 `seconds` ahead. Agents compare clocks every 30 s and on a weight change, which short runs
+/// use to save time.
 fn set_clock(scene: &Scene<'_>, seconds: i64, weight: &str) {
     clock::set(scene.fleet.node(3).settings(), seconds);
     if !is_long() {
@@ -29,7 +30,7 @@ fn set_clock(scene: &Scene<'_>, seconds: i64, weight: &str) {
     }
 }
 
-/// One after the other: two full disks are another problem than one.
+/// These scenarios must run separately, because two full disks cause a different problem than one.
 pub(crate) const FULL: &[Entry] = &[
     entry("disk-fails", |scene| fill(scene, &[scene.fleet.follower()])),
     entry("cannot-lead", |scene| {
@@ -37,14 +38,14 @@ pub(crate) const FULL: &[Entry] = &[
         let undo = fill(scene, &both);
         Box::new(move || {
             undo();
-            // Otherwise they try again after ten minutes.
+            // Without a restart, the nodes would remain ineligible for ten minutes.
             both.iter().for_each(|number| scene.fleet.restart(*number));
         })
     }),
 ];
 
 pub(crate) const ADDRESS: &[Entry] = &[
-    // Names in DNS lead past it.
+    // The node is withdrawn from DNS, so clients use only the other nodes.
     entry("address-lost", |scene| {
         let address = scene.fleet.node(3).address();
         scene.on(3, &format!("ip address del {address}/24 dev eth0"));
@@ -57,7 +58,7 @@ pub(crate) const ADDRESS: &[Entry] = &[
     .clients(|scene| scene.fail(&[1, 2], 8080)),
 ];
 
-/// What people do by hand, and what becomes of it in a day.
+/// Manual overrides, and the problems that they cause after a day.
 pub(crate) const DRAINED: &[Entry] = &[
     entry("server-forgotten", |scene| {
         let server = |name| format!("{{name: {name}, address: 192.0.2.1, port: 80}}");
@@ -93,13 +94,13 @@ pub(crate) const DRAINED: &[Entry] = &[
             undo();
         })
     }),
-    // All of them are drained by now.
+    // The previous scenarios have drained every node.
     entry("none-in-service", |_| Box::new(|| {})),
 ];
 
 pub(crate) const MONTHS: &[Entry] = &[entry("no-issuer", |scene| go_to(scene, 280 * 24 * HOUR))];
 
-/// All clocks are so many seconds ahead.
+/// Sets all clocks `seconds` ahead.
 pub(crate) fn go_to<'s>(scene: &'s Scene<'_>, seconds: i64) -> Undo<'s> {
     let set = |seconds| {
         for number in scene.fleet.numbers() {
@@ -110,7 +111,8 @@ pub(crate) fn go_to<'s>(scene: &'s Scene<'_>, seconds: i64) -> Undo<'s> {
     Box::new(move || set(0))
 }
 
-/// The disks of the nodes `numbers` are full, and nobody has tried to write since.
+/// Fills the disks of the nodes `numbers` without causing a write, so that the agents must detect the condition
+/// themselves.
 fn fill<'s>(scene: &'s Scene<'_>, numbers: &[usize]) -> Undo<'s> {
     let data = |number: &usize| scene.fleet.node(*number).settings().data();
     let disks: Vec<_> = numbers.iter().map(data).collect();

@@ -1,7 +1,9 @@
-//! What the book says of problems is true: each is brought about by what really causes it, in a fleet that a real Prometheus watches with
-//! the delivered files, and is held against what clients get.
+//! Verifies the problems documented in the manual.
 //!
-//! Whoever adds a problem to the book adds an [`Entry`](scene::Entry) here: what brings it about, and what ends that.
+//! Each test triggers the real cause of a problem in a fleet that a real Prometheus monitors with the shipped rules. It
+//! then compares the reported severity with the effect on clients.
+//!
+//! Every new problem in the manual needs a [`Scenario`](scene::Scenario) here that triggers and clears it.
 
 mod agents;
 mod fleets;
@@ -22,7 +24,7 @@ use hafleet_tests::prometheus::watch;
 
 use scene::{Entry, Scene};
 
-/// All entries, by the tests that walk through them.
+/// All scenarios, in the groups in which the tests run them.
 const WALKED: &[&[Entry]] = &[
     servers::CHECKED,
     servers::FOUND,
@@ -42,9 +44,11 @@ const WALKED: &[&[Entry]] = &[
     fleets::NAMES,
 ];
 
-/// Those that other tests bring about, as they need HAProxies or clients of their own: `addresses`, `elastic_ips`, `judgement`,
-/// `traffic_judged` and `rollouts`; and those that the agent's unit tests know: one beside which `rollout` cannot be, two that take ten
-/// minutes and more, and one that is over before all are told.
+/// Problems without a scenario.
+///
+/// The VIP, Elastic IP, traffic analysis and rollout tests trigger those that need their own HAProxy or clients. The
+/// agent's unit tests cover the rest: one that cannot coexist with `rollout`, two that take at least ten minutes, and
+/// one that clears before every channel reports it.
 const ELSEWHERE: [&str; 16] = [
     "address-not-served",
     "address-nowhere",
@@ -65,38 +69,39 @@ const ELSEWHERE: [&str; 16] = [
 ];
 
 #[test]
-fn no_problem_of_the_book_is_left_out() {
-    let walked = WALKED.iter().flat_map(|entries| entries.iter());
-    let walked: BTreeSet<_> = walked.map(|entry| entry.id.to_owned()).collect();
-    let mut told = rules::told();
-    // An agent cannot say it; `healthy` has it.
-    told.remove("no-agent");
-    told.retain(|id| !ELSEWHERE.contains(&id.as_str()));
-    assert_eq!(walked, told);
+fn every_documented_problem_is_tested() {
+    let tested = WALKED.iter().flat_map(|scenarios| scenarios.iter());
+    let tested: BTreeSet<_> = tested.map(|scenario| scenario.id.to_owned()).collect();
+    let mut documented = rules::told();
+    // No agent can report this problem; the `healthy` module tests it.
+    documented.remove("no-agent");
+    documented.retain(|id| !ELSEWHERE.contains(&id.as_str()));
+    assert_eq!(tested, documented);
 }
 
 fn watched() -> Builder {
     watched_with(|_| String::new())
 }
 
-/// A fleet whose agents tell their figures. Their files have what `more` says, too.
-fn watched_with(more: impl Fn(&Settings) -> String + 'static) -> Builder {
+/// Returns a builder for a fleet that exports metrics. `extra_config` returns additional `agent.toml` text for each
+/// node.
+fn watched_with(extra_config: impl Fn(&Settings) -> String + 'static) -> Builder {
     Fleet::builder().settings(move |settings| {
         watch(settings);
-        let more = more(settings);
-        settings.parts.push(more);
+        let extra_config = extra_config(settings);
+        settings.parts.push(extra_config);
     })
 }
 
-fn one_by_one(scene: &Scene<'_>, entries: &[Entry]) {
-    entries
+fn one_by_one(scene: &Scene<'_>, scenarios: &[Entry]) {
+    scenarios
         .iter()
-        .for_each(|entry| scene.walk(slice::from_ref(entry)));
+        .for_each(|scenario| scene.walk(slice::from_ref(scenario)));
 }
 
 #[test]
 #[ignore = "needs root"]
-fn problems_of_servers_and_specs() {
+fn server_and_spec_problems() {
     let fleet = watched().start();
     let scene = Scene::set(&fleet, servers::spec(&fleet), &servers::ports());
     scene.walk(servers::CHECKED);
@@ -106,7 +111,7 @@ fn problems_of_servers_and_specs() {
 
 #[test]
 #[ignore = "needs root"]
-fn problems_of_certificates() {
+fn certificate_problems() {
     let fleet = watched().start();
     let scene = Scene::set(&fleet, shown::spec(&fleet), &[8101]);
     scene.walk(shown::SHOWN);
@@ -114,7 +119,7 @@ fn problems_of_certificates() {
 
 #[test]
 #[ignore = "needs root"]
-fn problems_of_sources() {
+fn discovery_problems() {
     let fleet = watched().start();
     let scene = Scene::set(&fleet, servers::spec(&fleet), &servers::ports());
     scene.walk(servers::FOUND);
@@ -122,7 +127,7 @@ fn problems_of_sources() {
 
 #[test]
 #[ignore = "needs root"]
-fn problems_of_agents_files() {
+fn agent_config_problems() {
     let fleet = watched().start();
     let scene = Scene::set(&fleet, fleet.spec("first"), &[]);
     scene.walk(agents::WRITTEN);
@@ -130,7 +135,7 @@ fn problems_of_agents_files() {
 
 #[test]
 #[ignore = "needs root"]
-fn problems_of_agents_and_their_paths() {
+fn membership_and_connectivity_problems() {
     let fleet = watched().start();
     let scene = Scene::set(&fleet, fleet.spec("first"), &[]);
     scene.walk(agents::THERE);
@@ -139,7 +144,7 @@ fn problems_of_agents_and_their_paths() {
 
 #[test]
 #[ignore = "needs root"]
-fn problems_of_machines() {
+fn host_problems() {
     let fleet = watched().breakable_machines().start();
     let scene = Scene::set(&fleet, fleet.spec("first"), &[]);
     scene.walk(machines::BROKEN);
@@ -149,7 +154,7 @@ fn problems_of_machines() {
 
 #[test]
 #[ignore = "needs root"]
-fn problems_that_come_with_time() {
+fn time_dependent_problems() {
     let fleet = watched().breakable_machines().start();
     let scene = Scene::set(&fleet, fleet.spec("first"), &[]);
     scene.walk(machines::DRAINED);
@@ -158,7 +163,7 @@ fn problems_that_come_with_time() {
 
 #[test]
 #[ignore = "needs root"]
-fn problems_of_a_fleet_in_halves() {
+fn split_fleet_problems() {
     let fleet = watched().nodes(2).start();
     let scene = Scene::set(&fleet, fleet.spec("first"), &[]);
     one_by_one(&scene, fleets::HALVES);
@@ -166,7 +171,7 @@ fn problems_of_a_fleet_in_halves() {
 
 #[test]
 #[ignore = "needs root"]
-fn problems_of_a_node_that_waits() {
+fn delayed_reload_problems() {
     let fleet = Fleet::builder().nodes(2).breakable_machines();
     let fleet = fleet.settings(|settings| {
         watch(settings);
@@ -179,8 +184,8 @@ fn problems_of_a_node_that_waits() {
 
 #[test]
 #[ignore = "needs root"]
-fn problems_of_names() {
-    // Where others could lead, a leader that publishes nothing would leave it to them.
+fn dns_problems() {
+    // Use one node, because a leader that cannot publish would hand over to another.
     let fleet = watched_with(fleets::keys).nodes(1).start();
     let (knot, spec) = fleets::named(&fleet);
     let scene = Scene::set(&fleet, spec, &[]);

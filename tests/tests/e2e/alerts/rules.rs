@@ -1,4 +1,4 @@
-//! The delivered files, held against the book and against each other.
+//! Checks the shipped Prometheus and Grafana files against the manual and against each other.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -13,38 +13,39 @@ fn read(path: &str) -> String {
     fs::read_to_string(repository().join(path)).expect("a file of the repository")
 }
 
-/// The headings of the book's list of problems.
+/// Returns the problem IDs that the manual documents.
 pub(crate) fn told() -> BTreeSet<String> {
     let text = read("docs/src/problems.md");
     let headings = text.lines().filter_map(|line| line.strip_prefix("## "));
     headings.map(str::to_owned).collect()
 }
 
-/// Runs `promtool test rules` on `tests`, beside the delivered rules.
+/// Runs `promtool test rules` with `tests` against the shipped rules.
 fn test_rules(directory: &Path, tests: &str) {
-    let delivered = repository().join("deploy/prometheus/hafleet.rules.yml");
+    let rules = repository().join("deploy/prometheus/hafleet.rules.yml");
     let file = directory.join("tests.yml");
-    fs::write(&file, format!("rule_files: [{delivered:?}]\n{tests}")).expect("a file");
+    fs::write(&file, format!("rule_files: [{rules:?}]\n{tests}")).expect("a file");
     let output = Command::new("promtool")
         .args(["test", "rules"])
         .arg(&file)
         .output();
     let output = output.expect("promtool is installed");
-    let words = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{words}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{stderr}");
 }
 
-/// Whatever its severity, while others come to see it and another agent tells it.
+/// Exactly one alert fires at either severity, even when more nodes become affected and another agent takes over
+/// reporting.
 #[test]
-fn each_problem_of_the_book_is_one_alert() {
+fn each_documented_problem_fires_one_alert() {
     let mut ids = told();
-    // They are told by other figures; `hafleet.rules.test.yml` has them.
+    // These alerts use other metrics and are tested in `hafleet.rules.test.yml`.
     for id in ["no-agent", "no-majority"] {
         assert!(ids.remove(id), "{id}");
     }
-    // Of a later version.
+    // A problem that a later version might add.
     ids.insert("unheard-of".to_owned());
-    let (mut told, mut expected) = (String::new(), String::new());
+    let (mut input_series, mut expected) = (String::new(), String::new());
     for (id, severity) in ids
         .iter()
         .flat_map(|id| [(id, "warning"), (id, "critical")])
@@ -58,7 +59,7 @@ fn each_problem_of_the_book_is_one_alert() {
                 "fleet=\"shop\",node=\"{node}\",id=\"{id}\",subject=\"{subject}\",nodes=\"{nodes}\",severity=\"{severity}\""
             );
             writeln!(
-                told,
+                input_series,
                 "  - {{series: '{name}{{{labels}}}', values: '{values}'}}"
             )
             .expect("writing to a String cannot fail");
@@ -71,36 +72,36 @@ fn each_problem_of_the_book_is_one_alert() {
     }
     let fired = "count by (subject) (count_over_time(ALERTS{alertstate=\"firing\",alertname!=\"HafleetNoAgent\"}[4h]))";
     let tests = format!(
-        "evaluation_interval: 4m\ntests:\n- interval: 4m\n  input_series:\n{told}  promql_expr_test:\n  \
+        "evaluation_interval: 4m\ntests:\n- interval: 4m\n  input_series:\n{input_series}  promql_expr_test:\n  \
          - expr: {fired}\n    eval_time: 4h\n    exp_samples:\n{expected}"
     );
     test_rules(Scratch::new().path(), &tests);
 }
 
 #[test]
-fn alerts_name_problems_that_are_explained() {
+fn alerts_refer_only_to_documented_problems() {
     let rules = read("deploy/prometheus/hafleet.rules.yml");
     let commands = rules.split("hafleet explain ").skip(1);
     let ids = commands.filter_map(|rest| rest.split(['"', '\n']).next());
     let ids: BTreeSet<_> = ids.filter(|id| !id.contains("{{")).collect();
     assert!(ids.contains("backend-down"), "{ids:?}");
-    let told = told();
-    let missing: Vec<_> = ids.iter().filter(|id| !told.contains(**id)).collect();
+    let documented = told();
+    let missing: Vec<_> = ids.iter().filter(|id| !documented.contains(**id)).collect();
     assert!(missing.is_empty(), "{missing:?}");
 }
 
-/// The names of HAProxy's figures in `text`.
+/// Returns the HAProxy metric names that occur in `text`.
 fn figures(text: &str) -> BTreeSet<&str> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     words.filter(|word| word.starts_with("haproxy_")).collect()
 }
 
 #[test]
-fn prometheus_asks_for_the_figures_that_are_shown() {
+fn scrape_config_selects_the_metrics_that_are_used() {
     let config = read("deploy/prometheus/prometheus.yml");
-    let (page, rules) = (
+    let (dashboard, rules) = (
         read("deploy/grafana/hafleet.json"),
         read("deploy/prometheus/hafleet.rules.yml"),
     );
-    assert_eq!(figures(&config), figures(&format!("{page} {rules}")));
+    assert_eq!(figures(&config), figures(&format!("{dashboard} {rules}")));
 }

@@ -1,4 +1,4 @@
-//! A fleet whose word is held against what really happens to it and to its clients.
+//! A fixture that compares the problems that a fleet reports with the injected faults and their effect on clients.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,64 +14,65 @@ use hafleet_tests::request::ask_from;
 use hafleet_tests::{Client, Fleet, is_long, wait_for};
 use serde_json::Value;
 
-/// What is told sooner or later is told so soon, unless its section in the book says why it cannot be.
+/// The time within which a problem must be reported, unless its section in the manual gives a reason for a longer
+/// delay.
 pub(crate) const SOON: Duration = Duration::from_secs(15);
 
-/// Ends what brought a problem about.
+/// Removes the cause of a problem.
 pub(crate) type Undo<'s> = Box<dyn FnOnce() + 's>;
 
-/// What brings a problem about.
+/// Causes a problem.
 type Cause = for<'s> fn(&'s Scene<'_>) -> Undo<'s>;
 
-/// A section of the list of problems in the book.
+/// The test case for one problem in `docs/src/problems.md`.
 pub(crate) struct Entry {
-    /// Its heading.
+    /// The problem ID, which is also the heading of its section.
     pub(crate) id: &'static str,
     within: Duration,
     clients: fn(&Scene<'_>) -> bool,
     cause: Cause,
 }
 
-/// The section `id`, whose problem `cause` brings about, and is told soon. It is about all who ask at port 8080.
-pub(crate) const fn entry(id: &'static str, cause: Cause) -> Entry {
+/// Creates a scenario with the default timeout. Client impact is measured on port 8080 of every node.
+pub(crate) const fn entry(id: &'static str, trigger: Cause) -> Entry {
     Entry {
         id,
         within: SOON,
         clients: |scene| scene.any_fails(8080),
-        cause,
+        cause: trigger,
     }
 }
 
 impl Entry {
-    /// The same, which is told within another time.
-    pub(crate) const fn within(self, within: Duration) -> Self {
-        Self { within, ..self }
+    /// Sets the time within which the problem must be reported.
+    pub(crate) const fn within(self, timeout: Duration) -> Self {
+        Self { within: timeout, ..self }
     }
 
-    /// The same, where `clients` is whether those whom it is about get errors.
-    pub(crate) const fn clients(self, clients: fn(&Scene<'_>) -> bool) -> Self {
-        Self { clients, ..self }
+    /// Sets the probe that determines whether the affected clients get errors.
+    pub(crate) const fn clients(self, probe: fn(&Scene<'_>) -> bool) -> Self {
+        Self { clients: probe, ..self }
     }
 }
 
-/// A watched fleet with a spec, in which all is well between two causes.
+/// A monitored fleet that returns to a healthy state between scenarios.
 pub(crate) struct Scene<'f> {
     pub(crate) fleet: &'f Fleet,
     pub(crate) prometheus: Prometheus<'f>,
-    /// What it runs when all is well.
+    /// The spec of the healthy fleet.
     pub(crate) spec: String,
     servers: RefCell<BTreeMap<u16, Backend>>,
-    /// Further backends, by name.
+    /// Backends that scenarios have appended to the spec, by name.
     backends: RefCell<BTreeMap<&'static str, String>>,
-    /// What agents are told beside their settings, by node.
+    /// Additional `agent.toml` text, by node number.
     parts: RefCell<BTreeMap<usize, Vec<String>>>,
-    /// Where its names are, if it has any.
+    /// The DNS server, if the spec has DNS records.
     pub(crate) knot: RefCell<Option<Knot>>,
-    /// The node that nobody can ask at the moment.
+    /// The node whose agent is currently down and must not be queried.
     pub(crate) away: Cell<Option<usize>>,
 }
 
-/// Where somebody learns of a problem.
+/// An interface through which users learn of a problem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Place {
     Status,
@@ -81,12 +82,12 @@ enum Place {
 }
 
 impl Place {
-    /// The quickest to ask first.
+    /// All channels, fastest first.
     const ALL: [Self; 4] = [Self::Status, Self::Metric, Self::Page, Self::Check];
 }
 
 impl<'f> Scene<'f> {
-    /// Has `fleet` run `spec` with servers outside on `ports`, and Prometheus watch it.
+    /// Starts external servers on `ports`, applies `spec`, and waits until Prometheus sees a healthy fleet.
     pub(crate) fn set(fleet: &'f Fleet, spec: String, ports: &[u16]) -> Self {
         let servers = ports
             .iter()
@@ -111,60 +112,60 @@ impl<'f> Scene<'f> {
         scene
     }
 
-    /// Brings all of `entries` about, one right after the other, and undoes them. Each has to be told wherever somebody looks, with an
-    /// alert for each problem, and to be over when its cause is.
-    pub(crate) fn walk(&self, entries: &[Entry]) {
-        let undo: Vec<_> = entries.iter().map(|entry| (entry.cause)(self)).collect();
-        self.are_told(entries);
+    /// Triggers all `scenarios` together, then reverts them. Each problem must appear in every channel, fire one alert,
+    /// and clear when its cause is removed.
+    pub(crate) fn walk(&self, scenarios: &[Entry]) {
+        let undo: Vec<_> = scenarios.iter().map(|scenario| (scenario.cause)(self)).collect();
+        self.are_told(scenarios);
         undo.into_iter().rev().for_each(|undo| undo());
         self.is_well();
     }
 
-    fn are_told(&self, entries: &[Entry]) {
-        let open = |entry: &Entry| Place::ALL.map(|place| (entry.id, place));
-        let mut open: BTreeSet<_> = entries.iter().flat_map(open).collect();
+    fn are_told(&self, scenarios: &[Entry]) {
+        let all_channels = |scenario: &Entry| Place::ALL.map(|channel| (scenario.id, channel));
+        let mut pending: BTreeSet<_> = scenarios.iter().flat_map(all_channels).collect();
         let mut levels = BTreeMap::new();
-        let within = entries.iter().map(|entry| entry.within).max();
-        // Other tests take half of the machine.
-        let limit = within.unwrap_or(SOON) * if is_long() { 1 } else { 2 };
+        let timeout = scenarios.iter().map(|scenario| scenario.within).max();
+        // Allow extra time in short runs, where other tests use half of the machine.
+        let limit = timeout.unwrap_or(SOON) * if is_long() { 1 } else { 2 };
         wait_for("every channel reports the problems", limit, || {
-            let told = self.told()?;
-            for (id, (level, _)) in &told {
+            let problems = self.told()?;
+            for (id, (level, _)) in &problems {
                 levels.insert(id.clone(), *level);
             }
-            // What is only information has no alert and does not stand on the page.
-            open.retain(|(id, place)| {
-                let is_spared = matches!(place, Place::Metric | Place::Page);
-                !is_spared || levels.get(*id) != Some(&Level::Information)
+            // Informational problems have no alert and do not appear on the dashboard.
+            pending.retain(|(id, channel)| {
+                let is_exempt = matches!(channel, Place::Metric | Place::Page);
+                !is_exempt || levels.get(*id) != Some(&Level::Information)
             });
-            let places: BTreeSet<_> = open.iter().map(|(_, place)| *place).collect();
-            for place in places {
-                let seen = self.seen(place, &told);
-                open.retain(|(id, open)| *open != place || !seen.contains(*id));
+            let channels: BTreeSet<_> = pending.iter().map(|(_, channel)| *channel).collect();
+            for channel in channels {
+                let reported = self.seen(channel, &problems);
+                pending.retain(|(id, pending_channel)| *pending_channel != channel || !reported.contains(*id));
             }
-            match open.is_empty() {
+            match pending.is_empty() {
                 true => Ok(()),
-                false => Err(format!("{open:?} are missing in {told:?}")),
+                false => Err(format!("{pending:?} are missing in {problems:?}")),
             }
         });
-        for entry in entries {
-            let is_critical = levels.get(entry.id) == Some(&Level::Critical);
+        for scenario in scenarios {
+            let is_critical = levels.get(scenario.id) == Some(&Level::Critical);
             assert_eq!(
-                (entry.clients)(self),
+                (scenario.clients)(self),
                 is_critical,
                 "{}: a problem must be critical exactly when clients get errors",
-                entry.id
+                scenario.id
             );
         }
         self.alerts_fit();
     }
 
-    /// Waits until there is one alert for each problem, and none beside, of the same severity.
+    /// Waits until there is exactly one alert per problem, with the same severity.
     pub(crate) fn alerts_fit(&self) {
         wait_for("each problem has one alert", PATIENCE, || {
             let severities = |expression: &str| {
                 let series = self.prometheus.series(expression).into_iter();
-                let severity = |one: Value| one["metric"]["severity"].as_str().map(str::to_owned);
+                let severity = |sample: Value| sample["metric"]["severity"].as_str().map(str::to_owned);
                 let mut severities: Vec<_> = series.map(severity).collect();
                 severities.sort();
                 severities
@@ -182,14 +183,14 @@ impl<'f> Scene<'f> {
         });
     }
 
-    /// Waits until nobody says anything.
+    /// Waits until no channel reports a problem and no alert is active.
     pub(crate) fn is_well(&self) {
         wait_for("the fleet is healthy", PATIENCE, || {
-            let told = self.told()?;
-            for place in Place::ALL {
-                let seen = self.seen(place, &told);
-                if !seen.is_empty() {
-                    return Err(format!("{place:?}: {seen:?} {told:?}"));
+            let problems = self.told()?;
+            for channel in Place::ALL {
+                let reported = self.seen(channel, &problems);
+                if !reported.is_empty() {
+                    return Err(format!("{channel:?}: {reported:?} {problems:?}"));
                 }
             }
             match self.prometheus.series("ALERTS") {
@@ -199,19 +200,19 @@ impl<'f> Scene<'f> {
         });
     }
 
-    /// The problems of `status` by id, each with its level and one of its sentences.
+    /// Returns the problems in the fleet's status by ID, each with its level and one of its messages.
     fn told(&self) -> Result<BTreeMap<String, (Level, String)>, String> {
         let status = self.client().status()?;
         let problems = status.problems.into_iter();
-        let problems = problems.map(|one| (one.id.clone(), (one.level(), one.sentence)));
+        let problems = problems.map(|problem| (problem.id.clone(), (problem.level(), problem.sentence)));
         Ok(problems.collect())
     }
 
-    /// The problems that are seen at `place`; on the page, which of those that are `told`.
-    fn seen(&self, place: Place, told: &BTreeMap<String, (Level, String)>) -> BTreeSet<String> {
-        let id = |one: &Value| one["id"].as_str().map(str::to_owned);
-        match place {
-            Place::Status => told.keys().cloned().collect(),
+    /// Returns the IDs that `channel` reports. The dashboard is searched for the messages of `problems`.
+    fn seen(&self, channel: Place, problems: &BTreeMap<String, (Level, String)>) -> BTreeSet<String> {
+        let id = |value: &Value| value["id"].as_str().map(str::to_owned);
+        match channel {
+            Place::Status => problems.keys().cloned().collect(),
             Place::Check => {
                 let check = self.client().run(&["check", "health", "--output", "json"]);
                 let check: Value = serde_json::from_str(&check.stdout).unwrap_or_default();
@@ -220,28 +221,28 @@ impl<'f> Scene<'f> {
             }
             Place::Metric => {
                 let series = self.prometheus.series("hafleet:problem");
-                series.iter().filter_map(|one| id(&one["metric"])).collect()
+                series.iter().filter_map(|value| id(&value["metric"])).collect()
             }
             Place::Page => {
                 let page = self.page();
-                let shown = told.iter();
+                let shown = problems.iter();
                 let shown = shown.filter(|(_, (_, sentence))| page.contains(sentence));
                 shown.map(|(id, _)| id.clone()).collect()
             }
         }
     }
 
-    /// The first page of the dashboard.
+    /// Fetches the dashboard's overview page and decodes its HTML entities.
     fn page(&self) -> String {
         let identity = self.fleet.authority().directory().with_file_name("ada");
-        let asked = self.there()[0];
+        let number = self.there()[0];
         let mut curl = Command::new("curl");
         curl.args(["-sk", "--max-time", "10", "--cert"]);
         curl.arg(identity.join("cert.pem")).arg("--key");
         curl.arg(identity.join("key.pem"));
         curl.arg(format!(
             "https://{}:7443/fleet",
-            self.fleet.node(asked).address()
+            self.fleet.node(number).address()
         ));
         let page = self.fleet.client().finish(curl).stdout;
         page.replace("&quot;", "\"")
@@ -252,32 +253,31 @@ impl<'f> Scene<'f> {
 
     fn there(&self) -> Vec<usize> {
         match self.away.get() {
-            Some(away) => self.fleet.but(&[away]),
+            Some(stopped) => self.fleet.but(&[stopped]),
             None => self.fleet.numbers(),
         }
     }
 
-    /// An administrator who asks nodes that are there.
+    /// Returns an admin client that connects only to running agents.
     pub(crate) fn client(&self) -> Client<'_> {
         self.fleet.client_as("ada", &self.there())
     }
 
-    /// Whether any of the nodes `numbers` fails a client who asks at `port`.
+    /// Returns whether a request to `port` fails on any of the nodes `numbers`.
     pub(crate) fn fail(&self, numbers: &[usize], port: u16) -> bool {
-        let limit = Duration::from_secs(2);
-        let ask = |number: &usize| {
+        let timeout = Duration::from_secs(2);
+        let has_failure = |number: &usize| {
             let address = (self.fleet.node(*number).address(), port).into();
-            (0..4).any(|_| ask_from(self.fleet.outside(), address, limit).is_err())
+            (0..4).any(|_| ask_from(self.fleet.outside(), address, timeout).is_err())
         };
-        numbers.iter().any(ask)
+        numbers.iter().any(has_failure)
     }
 
-    /// Whether any load balancer fails a client who asks at `port`.
+    /// Returns whether a request to `port` fails on any node.
     pub(crate) fn any_fails(&self, port: u16) -> bool {
         self.fail(&self.fleet.numbers(), port)
     }
 
-    /// The server on `port` ends.
     pub(crate) fn stop_server<'s>(&'s self, port: u16) -> Undo<'s> {
         self.servers.borrow_mut().remove(&port);
         Box::new(move || {
@@ -286,10 +286,10 @@ impl<'f> Scene<'f> {
         })
     }
 
-    /// Node `number` has `words` in its agent's file from now on.
-    pub(crate) fn write_into_file<'s>(&'s self, number: usize, words: String) -> Undo<'s> {
+    /// Appends `config` to the `agent.toml` of node `number` and restarts its agent.
+    pub(crate) fn write_into_file<'s>(&'s self, number: usize, config: String) -> Undo<'s> {
         let mut parts = self.parts.borrow_mut();
-        parts.entry(number).or_default().push(words.clone());
+        parts.entry(number).or_default().push(config.clone());
         drop(parts);
         self.restart(number);
         Box::new(move || {
@@ -297,7 +297,7 @@ impl<'f> Scene<'f> {
             parts
                 .entry(number)
                 .or_default()
-                .retain(|part| *part != words);
+                .retain(|part| *part != config);
             drop(parts);
             self.restart(number);
         })
@@ -310,29 +310,29 @@ impl<'f> Scene<'f> {
         settings.parts.extend(parts.unwrap_or_default());
         node.terminate_agent();
         node.start_agent_as(&settings);
-        // One that has just begun cannot say goodbye yet.
+        // An agent that has only just started cannot announce a graceful shutdown yet.
         self.fleet.wait_formed();
     }
 
-    /// Runs a program on node `number`.
-    pub(crate) fn on(&self, number: usize, words: &str) {
-        let mut words = words.split(' ');
-        let mut command = Command::new(words.next().unwrap_or_default());
+    /// Runs `command_line` in the network namespace of node `number`.
+    pub(crate) fn on(&self, number: usize, command_line: &str) {
+        let mut args = command_line.split(' ');
+        let mut command = Command::new(args.next().unwrap_or_default());
         let client = Client {
             namespace: Some(self.fleet.node(number).namespace()),
             ..self.fleet.client()
         };
-        command.args(words);
+        command.args(args);
         client.finish(command).expect_code(0);
     }
 
-    /// Runs `hafleet`, which has to do what it is asked.
-    pub(crate) fn run(&self, words: &str) {
-        let words: Vec<_> = words.split(' ').collect();
-        self.client().run(&words).expect_code(0);
+    /// Runs `hafleet` with `args` and asserts that it succeeds.
+    pub(crate) fn run(&self, args: &str) {
+        let args: Vec<_> = args.split(' ').collect();
+        self.client().run(&args).expect_code(0);
     }
 
-    /// The spec has the backend `name` too, as `text` says, until that is undone.
+    /// Appends the backend `name`, defined by `text`, to the spec.
     pub(crate) fn add<'s>(&'s self, name: &'static str, text: &str) -> Undo<'s> {
         let apply = || {
             let backends: String = self.backends.borrow().values().cloned().collect();

@@ -1,4 +1,4 @@
-//! Problems of servers, and of specs that name them.
+//! Scenarios for health checks, service discovery, spec changes and deny lists.
 
 use std::fs;
 use std::net::{SocketAddr, TcpStream};
@@ -11,7 +11,8 @@ use hafleet_tests::wait_for;
 use super::scene::{Entry, Scene, Undo, entry};
 use super::shown::certificate;
 
-/// Each backend of [`spec`] with the ports of its servers. Its frontend has the port 8080 and so many more as its place says.
+/// The backends of [`spec`] and their server ports. The frontend of the backend at index `i` listens on port `8080 +
+/// i`.
 const BACKENDS: [(&str, &[u16]); 5] = [
     ("app", &[8101]),
     ("gone", &[8102]),
@@ -19,12 +20,11 @@ const BACKENDS: [(&str, &[u16]); 5] = [
     ("pair", &[8104, 8105]),
     ("odd", &[8106, 8107]),
 ];
-/// Where a frontend listens that takes connections and keeps them.
+/// The port of a TCP frontend that keeps connections open.
 const HELD: u16 = 9000;
-/// What the leader finds wrong with sources is told after 10 s.
+/// The leader reports discovery problems only after 10 s.
 const OF_SOURCES: std::time::Duration = std::time::Duration::from_secs(25);
 
-/// All ports of servers.
 pub(crate) fn ports() -> Vec<u16> {
     let ports = BACKENDS.iter().flat_map(|(_, ports)| ports.iter());
     ports.copied().collect()
@@ -53,7 +53,6 @@ pub(crate) fn spec(fleet: &Fleet) -> String {
     )
 }
 
-/// Those that health checks find.
 pub(crate) const CHECKED: &[Entry] = &[
     entry("backend-down", |scene| scene.stop_server(8102)).clients(|scene| scene.any_fails(8081)),
     entry("backend-down-on-some", |scene| block(scene, 8103))
@@ -62,7 +61,6 @@ pub(crate) const CHECKED: &[Entry] = &[
     entry("lb-differs", |scene| block(scene, 8106)).clients(|scene| scene.any_fails(8084)),
 ];
 
-/// Those of where servers come from.
 pub(crate) const FOUND: &[Entry] = &[
     entry("source-fails", |scene| {
         find(scene, "missing", &[8101], List::remove)
@@ -87,13 +85,12 @@ pub(crate) const FOUND: &[Entry] = &[
         let said = source("own", &list).replace("}]}", ", loopback: true}]}");
         drop(scene.add("own", &said));
         wait_has(scene, "own", 8108);
-        // The person takes back the word.
+        // The user removes `loopback: true` again.
         scene.add("own", &source("own", &list))
     })
     .within(OF_SOURCES),
 ];
 
-/// Those of specs.
 pub(crate) const CHANGED: &[Entry] = &[
     entry("old-processes", |scene| {
         let hold = |round: u8| {
@@ -126,7 +123,7 @@ pub(crate) const CHANGED: &[Entry] = &[
     }),
 ];
 
-/// Those of lists of blocked clients and of tests. One spec brings all of them about.
+/// Problems with deny lists and routing tests. The spec of the first scenario triggers all three.
 pub(crate) const LISTED: &[Entry] = &[
     entry("blocklist-held-back", |scene| {
         let scratch = scene.fleet.scratch();
@@ -153,7 +150,7 @@ pub(crate) const LISTED: &[Entry] = &[
     entry("route-tests-fail", |_| Box::new(|| {})),
 ];
 
-/// Node 3 reaches the server on `port` no more.
+/// Blocks connections from node 3 to the server on `port`.
 fn block<'s>(scene: &'s Scene<'_>, port: u16) -> Undo<'s> {
     let rule = format!("OUTPUT -p tcp --dport {port} -j REJECT");
     scene.on(3, &format!("iptables -A {rule}"));
@@ -164,7 +161,7 @@ fn outside(scene: &Scene<'_>, port: u16) -> SocketAddr {
     (scene.fleet.outside_address(), port).into()
 }
 
-/// The backend `name` with the servers of `list`.
+/// Returns the YAML of a backend `name` that discovers its servers from `list`.
 fn source(name: &str, list: &List) -> String {
     format!(
         "- {{name: {name}, sources: [file: {{path: {}}}]}}\n",
@@ -175,12 +172,12 @@ fn source(name: &str, list: &List) -> String {
 fn wait_has(scene: &Scene<'_>, backend: &str, port: u16) {
     wait_for("the server is discovered", PATIENCE, || {
         let servers = scene.client().run(&["servers", backend]);
-        let is_there = servers.stdout.contains(&format!("s{port}"));
-        is_there.then_some(()).ok_or(servers.to_string())
+        let is_listed = servers.stdout.contains(&format!("s{port}"));
+        is_listed.then_some(()).ok_or(servers.to_string())
     });
 }
 
-/// The backend `name` gets the servers on `ports` from a list, to which `change` happens then.
+/// Adds a backend `name` that discovers the servers on `ports` from a file, then applies `change` to that file.
 fn find<'s>(
     scene: &'s Scene<'_>,
     name: &'static str,

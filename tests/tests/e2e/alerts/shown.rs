@@ -1,4 +1,4 @@
-//! Problems of certificates that clients are shown.
+//! Scenarios for the TLS certificates that HAProxy presents to clients.
 
 use std::process::Command;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use hafleet_tests::certificate::Certificate;
 
 use super::scene::{Entry, Scene, Undo, entry};
 
-/// HAProxy is asked for what it shows once a minute, and after each change.
+/// The agent queries HAProxy's certificates once per minute and after each change.
 const ONCE_A_MINUTE: Duration = Duration::from_secs(60);
 const PORT: u16 = 8443;
 
@@ -25,7 +25,7 @@ pub(crate) const SHOWN: &[Entry] = &[
     })
     .within(ONCE_A_MINUTE)
     .clients(|scene| refuse(scene, "www.example.com")),
-    // None of those who ask for the names that there are.
+    // Clients of the names that the certificate covers are unaffected.
     entry("certificate-without-name", |scene| {
         route(scene, "api.example.com")
     })
@@ -33,7 +33,7 @@ pub(crate) const SHOWN: &[Entry] = &[
     .clients(|_| false),
 ];
 
-/// The fleet has a certificate, and shows it.
+/// Uploads a certificate and returns a spec that serves it.
 pub(crate) fn spec(fleet: &Fleet) -> String {
     let certificate = certificate(fleet);
     put_as(
@@ -52,35 +52,35 @@ pub(crate) fn spec(fleet: &Fleet) -> String {
     )
 }
 
-/// The same whenever it is asked for.
+/// Returns the test certificate, which is generated on the first call.
 pub(crate) fn certificate(fleet: &Fleet) -> Certificate {
     let directory = fleet.scratch().directory("shown");
     Certificate::once(directory, "www.example.com", "ec:prime256v1")
 }
 
-fn put(scene: &Scene<'_>, certificate: &Certificate, file: &str, more: &[&str]) {
-    put_as(&scene.client(), certificate, file, more);
+fn put(scene: &Scene<'_>, certificate: &Certificate, file: &str, extra_args: &[&str]) {
+    put_as(&scene.client(), certificate, file, extra_args);
 }
 
 fn put_as(
     client: &hafleet_tests::Client<'_>,
     certificate: &Certificate,
     file: &str,
-    more: &[&str],
+    extra_args: &[&str],
 ) {
     let (key, chain) = (certificate.file("key.pem"), certificate.file("chain.pem"));
-    let words = ["certificate", "put", "www.pem", file, &key, &chain];
-    client.run(&[&words, more].concat()).expect_code(0);
+    let args = ["certificate", "put", "www.pem", file, &key, &chain];
+    client.run(&[&args, extra_args].concat()).expect_code(0);
 }
 
-/// Requests for `host` go to a server.
+/// Adds a route for `host`.
 fn route<'s>(scene: &'s Scene<'_>, host: &str) -> Undo<'s> {
-    let more = format!("routes: [{{host: {host}, backend: app}}, ");
-    scene.apply(&scene.spec.replace("routes: [", &more));
+    let routes = format!("routes: [{{host: {host}, backend: app}}, ");
+    scene.apply(&scene.spec.replace("routes: [", &routes));
     Box::new(|| drop(scene.apply(&scene.spec)))
 }
 
-/// Whether clients who look at the certificate get no answer from `host`.
+/// Returns whether a request to `host` fails for a client that verifies the certificate.
 fn refuse(scene: &Scene<'_>, host: &str) -> bool {
     let address = scene.fleet.node(1).address();
     let mut curl = Command::new("curl");
