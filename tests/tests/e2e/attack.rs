@@ -139,7 +139,7 @@ impl Watch {
 
     fn look(&self, fleet: &Fleet) {
         for number in fleet.numbers() {
-            let status = fleet.status_of(number).expect("an agent answers");
+            let status = fleet.status_of(number).expect("the agent responds");
             let leader = fleet.node(self.leader).id();
             let leads = status.leadership.expect("a leadership").leader;
             assert_eq!(leads, leader, "as node {number} sees it");
@@ -149,7 +149,7 @@ impl Watch {
         }
         for pid in &self.processes {
             let kilobytes = memory_kb(*pid);
-            assert!(kilobytes < MEMORY_KB, "process {pid} has {kilobytes} kB");
+            assert!(kilobytes < MEMORY_KB, "process {pid} uses {kilobytes} kB");
         }
     }
 }
@@ -204,7 +204,7 @@ fn random_bytes_disturb_nobody() {
         }
     });
     let count = thrown.load(Ordering::Relaxed);
-    assert!(count > 200, "only {count} were thrown");
+    assert!(count > 200, "only {count} attempts were made");
     watch.look(&fleet);
     fleet.wait_converged(&revision);
     fleet.apply_everywhere(2, &fleet.spec("second"));
@@ -226,7 +226,7 @@ fn an_apply_is_as_fast_as_ever_while_bad_connections_pour_in() {
     let watch = Watch::new(&fleet);
     let bystander = fleet.bystander(0);
     let flood = Flood::start(&bystander, port_of(&fleet, watch.leader), 1_000);
-    hafleet_tests::wait_until("the flood is there", Duration::from_secs(20), || {
+    hafleet_tests::wait_until("the flood is under way", Duration::from_secs(20), || {
         flood.made() > 1_000
     });
     for round in 0..3 {
@@ -262,7 +262,7 @@ fn limits_of_the_agents_file_hold() {
         let streams: Vec<_> = (0..10).map(connect).collect();
         let is_ended = |mut stream: TcpStream| {
             let limit = Some(Duration::from_secs(2));
-            stream.set_read_timeout(limit).expect("a limit");
+            stream.set_read_timeout(limit).expect("a valid timeout");
             match stream.read(&mut [0; 16]) {
                 Ok(length) => length == 0,
                 Err(error) => error.kind() == std::io::ErrorKind::ConnectionReset,
@@ -284,7 +284,7 @@ fn limits_of_the_agents_file_hold() {
         let finished = client.run(&["status"]);
         (finished.code != Some(0)).then_some(finished)
     });
-    let refused = refused.expect("thirty calls are more than one a second");
+    let refused = refused.expect("thirty calls exceed the limit of one per second");
     refused.expect_complaint(&["limits.requests_per_second"]);
     fleet.node(1).wait_logged("connections are turned away");
     fleet.node(1).wait_logged("calls are refused");

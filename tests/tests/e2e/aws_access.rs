@@ -112,7 +112,7 @@ fn leader_hands_over_only_to_a_node_with_access() {
     assert_eq!(unfit_nodes(fleet), [fleet.node(leader).id()]);
 
     fleet.apply(1, &fleet.spec("static"));
-    wait_for("the old leader is fit again", PATIENCE, || {
+    wait_for("the old leader is eligible again", PATIENCE, || {
         let unfit = unfit_nodes(fleet);
         unfit.is_empty().then_some(()).ok_or(format!("{unfit:?}"))
     });

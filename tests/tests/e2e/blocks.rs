@@ -66,7 +66,7 @@ fn an_attacker_is_stopped_everywhere_and_nobody_locks_himself_out() {
     fleet.assert_serves(there[0], "first");
 
     fleet.restart(away);
-    wait_for("a node that was away blocks too", PATIENCE, || match asked(
+    wait_for("the restarted node blocks too", PATIENCE, || match asked(
         &attacker,
         fleet.node(away).traffic(),
     ) {
@@ -77,7 +77,7 @@ fn an_attacker_is_stopped_everywhere_and_nobody_locks_himself_out() {
         .iter()
         .map(|number| fleet.node(*number).haproxy())
         .collect();
-    assert_eq!(after, before, "nobody was reloaded");
+    assert_eq!(after, before, "HAProxy must not reload");
     fleet.wait_formed();
     fleet.apply_everywhere(1, &fleet.spec("second"));
     assert_refused(&fleet, &attacker, &all);
@@ -126,7 +126,7 @@ fn an_attacker_is_stopped_everywhere_and_nobody_locks_himself_out() {
         .client()
         .run(&["block", ATTACKER, "--for", "2s"])
         .expect_code(0);
-    wait_for("a block ends by itself", PATIENCE, || {
+    wait_for("the block expires", PATIENCE, || {
         asked(&attacker, fleet.node(1).traffic()).map_err(|fault| fault.to_string())
     });
 }
@@ -160,12 +160,12 @@ fn a_feed_that_fails_lets_nobody_in() {
     put("<h1>Busy</h1>\n", &[]).expect_refusal(2, &["has no networks", "--allow-shorter"]);
     put(&networks(10).collect::<String>(), &[]).expect_refusal(2, &["had 21"]);
     assert_refused(&fleet, &attacker, &[1]);
-    wait_for("it is a problem", PATIENCE, || {
+    wait_for("the problem is reported", PATIENCE, || {
         is_told().then_some(()).ok_or("")
     });
     put("192.0.2.1\n", &["--allow-shorter", "--wait", "30s"]).expect_code(0);
     assert_served(&fleet, &attacker, &[1]);
-    wait_for("it is none any more", PATIENCE, || {
+    wait_for("the problem clears", PATIENCE, || {
         (!is_told()).then_some(()).ok_or("")
     });
 }
@@ -259,7 +259,7 @@ fn an_agent_of_an_earlier_version_comes_to_lead_a_fleet_with_blocks() {
             fleet.restart(leader);
             fleet.wait_formed();
             kills += 1;
-            assert!(kills < 10, "node {} leads again", fleet.leader());
+            assert!(kills < 10, "node {} is still the leader", fleet.leader());
         }
     };
     have_lead(false);

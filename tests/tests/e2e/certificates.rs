@@ -37,12 +37,12 @@ fn put(fleet: &Fleet, number: usize, files: &[String]) -> v1::WriteCertificateRe
 fn wait_shown(fleet: &Fleet, name: &str) {
     for number in fleet.numbers() {
         let address: SocketAddr = (fleet.node(number).address(), TLS_PORT).into();
-        wait_for("a node shows a certificate", PATIENCE, || {
+        wait_for("the node presents the certificate", PATIENCE, || {
             let seen = shown(&fleet.client(), fleet.outside(), address);
             if seen.as_deref() == Some(name) {
                 Ok(())
             } else {
-                Err(format!("node {number} shows {seen:?}, not {name}"))
+                Err(format!("node {number} presents {seen:?}, not {name}"))
             }
         });
     }
@@ -89,13 +89,13 @@ fn a_certificate_is_rotated_on_every_node_without_a_reload() {
     let written = put(&fleet, follower, &[all.display().to_string()]);
     wait_shown(&fleet, "two.example.com");
     for (number, process) in fleet.numbers().into_iter().zip(&before) {
-        assert_eq!(fleet.node(number).haproxy(), *process, "HAProxy goes on");
+        assert_eq!(fleet.node(number).haproxy(), *process, "HAProxy must not reload");
         let file = file_on(&fleet, number);
         let on_disk = fs::read_to_string(&file).unwrap();
         assert_eq!(
             on_disk,
             two.pem(),
-            "whoever starts HAProxy anew gets it too"
+            "a restarted HAProxy must load the new certificate"
         );
         let mode = fs::metadata(&file).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
@@ -112,7 +112,7 @@ fn a_certificate_is_rotated_on_every_node_without_a_reload() {
     fleet.node(follower).start_agent();
     wait_shown(&fleet, "three.example.com");
     for (number, process) in fleet.numbers().into_iter().zip(&before) {
-        assert_eq!(fleet.node(number).haproxy(), *process, "HAProxy goes on");
+        assert_eq!(fleet.node(number).haproxy(), *process, "HAProxy must not reload");
     }
     let listed = list(&fleet, follower);
     assert_eq!(listed[0].used_by, ["web"]);
@@ -167,9 +167,9 @@ fn files_on_the_nodes_go_on_working() {
     removed.expect_code(0);
     wait_shown(&fleet, "file.example.com");
     for number in fleet.numbers() {
-        wait_for("the file of a removed certificate goes", PATIENCE, || {
+        wait_for("the certificate file is deleted", PATIENCE, || {
             let file = file_on(&fleet, number);
-            (!file.exists()).then_some(()).ok_or("it is there")
+            (!file.exists()).then_some(()).ok_or("the file still exists")
         });
     }
     assert!(list(&fleet, 1).is_empty());

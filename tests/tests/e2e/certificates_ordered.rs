@@ -39,7 +39,7 @@ fn list(fleet: &Fleet) -> v1::ListCertificatesResponse {
 
 /// Waits until all nodes show one certificate from the issuer, which is not `before`, and returns it.
 fn wait_issued(fleet: &Fleet, before: &str) -> String {
-    wait_for("all nodes show a certificate", PATIENCE, || {
+    wait_for("all nodes present the new certificate", PATIENCE, || {
         let shown = fleet.numbers().into_iter().map(|number| {
             let address: SocketAddr = (fleet.node(number).address(), TLS_PORT).into();
             pem_issued(&fleet.client(), fleet.outside(), address, "Pebble")
@@ -78,7 +78,7 @@ fn a_certificate_comes_by_itself_though_a_leader_dies_and_is_renewed_without_a_r
     let renew = ["certificate", "renew", "shop"];
     fleet.client().run(&renew).expect_code(0);
     wait_issued(&fleet, &first);
-    assert_eq!(processes(), before, "HAProxy goes on");
+    assert_eq!(processes(), before, "HAProxy must not reload");
 
     let listed = list(&fleet);
     let order = &listed.orders[0];
@@ -102,7 +102,7 @@ fn assert_no_key_is_told(fleet: &Fleet) {
         lines.map(str::to_owned).collect::<Vec<_>>()
     };
     let keys: Vec<_> = fleet.numbers().into_iter().flat_map(key).collect();
-    assert!(keys.len() >= 3, "each node has the certificate's: {keys:?}");
+    assert!(keys.len() >= 3, "each node should have the certificate's key: {keys:?}");
     let logs = fleet.numbers().into_iter();
     let logs = logs.map(|number| fleet.node(number).log_tail(usize::MAX));
     let commands: [&[&str]; 4] = [
@@ -168,7 +168,7 @@ fn after_a_break_in_all_keys_are_others_and_what_there_was_is_revoked() {
         (vec!["shop".to_owned()], vec!["own".to_owned()])
     );
     wait_issued(&fleet, &first);
-    wait_for("the issuer has done the rest", PATIENCE, || {
+    wait_for("key rollover and revocation complete", PATIENCE, || {
         let (now, after) = issuers();
         let listed = list(&fleet);
         let is_done = now != thumbprint && after == before && listed.orders[0].unrevoked.is_empty();
@@ -228,7 +228,7 @@ fn no_issuer_is_asked_in_vain_and_the_next_is_when_one_refuses() {
         )
     };
     let wait_told = |words: &str| {
-        wait_for("it is told why there is no certificate", PATIENCE, || {
+        wait_for("the order reports its problem", PATIENCE, || {
             let problem = list(&fleet)
                 .orders
                 .first()
@@ -262,7 +262,7 @@ fn no_issuer_is_asked_in_vain_and_the_next_is_when_one_refuses() {
     knot.set("@", &["CAA 0 issue \"other.test\""]);
     renew();
     wait_told("the CAA records of example.com do not let this issuer");
-    assert_eq!(orders(), [0, 0], "no order was made so far");
+    assert_eq!(orders(), [0, 0], "no order should have been placed yet");
 
     knot.set("@", &[&format!("CAA 0 issue \"{IDENTITY}\"")]);
     renew();
@@ -278,7 +278,7 @@ fn no_issuer_is_asked_in_vain_and_the_next_is_when_one_refuses() {
 
     knot.set("@", &[&format!("CAA 0 issue \"{}\"", pebble::IDENTITY)]);
     fleet.apply(1, &spec(&[&limited, &pebble.issuer()]));
-    wait_for("the next issuer has made it", PATIENCE, || {
+    wait_for("the next ACME CA issues the certificate", PATIENCE, || {
         let listed = list(&fleet);
         let made = listed
             .certificates
@@ -290,7 +290,7 @@ fn no_issuer_is_asked_in_vain_and_the_next_is_when_one_refuses() {
             .then_some(())
             .ok_or_else(|| format!("{listed:?}"))
     });
-    assert_eq!(orders(), [1, 1], "who wants to be left alone is");
+    assert_eq!(orders(), [1, 1], "the rate-limited CA must get no further orders");
 }
 
 /// When a leader is killed.
@@ -362,7 +362,7 @@ fn a_leader_that_dies_costs_one_certificate_at_most_and_leaves_nothing_in_dns() 
                 fleet.client().run(&renew).expect_code(0);
             }
         }
-        wait_until("the order gets so far", PATIENCE, || match step {
+        wait_until("the order reaches the stage", PATIENCE, || match step {
             Step::Ordered => logged(said[0]) > ordered,
             Step::Proved => !knot.texts().is_empty(),
             Step::Made => pebble.count("Issued certificate") > made,
@@ -370,9 +370,9 @@ fn a_leader_that_dies_costs_one_certificate_at_most_and_leaves_nothing_in_dns() 
         });
         fleet.kill_agent(leader);
         if *step == Step::Proved {
-            assert!(!knot.texts().is_empty(), "it had no time to remove them");
+            assert!(!knot.texts().is_empty(), "the leader should have died before removing the records");
         }
-        before = wait_for("the next leader ends it", PATIENCE, || {
+        before = wait_for("the next leader completes the order", PATIENCE, || {
             let client = fleet.client_of(leader % 3 + 1);
             let words = ["certificate", "list", "--output", "json"];
             let listed = client.run(&words);
@@ -399,7 +399,7 @@ fn a_leader_that_dies_costs_one_certificate_at_most_and_leaves_nothing_in_dns() 
         let now = pebble.count("Issued certificate");
         assert!(
             now - made <= 2,
-            "{step:?}: {} certificates were made",
+            "{step:?}: {} certificates were issued",
             now - made
         );
         made = now;

@@ -132,7 +132,7 @@ fn certificates_show_whom_they_name() {
     let again = client.run(&["pki", "init", "--fleet", "shop", "--dir", &path("pki")]);
     assert!(
         matches!(again.code, Some(1..=3)),
-        "an authority is not overwritten: {again}"
+        "a root CA must not be overwritten: {again}"
     );
     let issue = ["pki", "issue", "--authority", &path("pki")];
     client
@@ -173,7 +173,7 @@ fn certificates_show_whom_they_name() {
             .expect("a key")
             .permissions()
             .mode();
-        assert_eq!(mode & 0o077, 0, "{key} is its owner's alone");
+        assert_eq!(mode & 0o077, 0, "{key} must be accessible only to its owner");
     }
 }
 

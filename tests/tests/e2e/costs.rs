@@ -27,7 +27,7 @@ fn questions_without_end_hold_up_neither_peers_nor_writes() {
     let (fleet, _) = Fleet::serving();
     let (leader, follower) = (fleet.leader(), fleet.follower());
     let term = || {
-        let status = fleet.status_of(follower).expect("it answers");
+        let status = fleet.status_of(follower).expect("the agent responds");
         status.leadership.unwrap_or_default().term
     };
     let before = term();
@@ -48,8 +48,8 @@ fn questions_without_end_hold_up_neither_peers_nor_writes() {
         };
         let answers: Vec<_> = asked.map(ask).collect();
         let revision = fleet.apply(follower, &fleet.spec("meanwhile"));
-        wait_until("the viewers are answered", PATIENCE, || {
-            let status = fleet.status_of(follower).expect("it answers");
+        wait_until("all queries finish", PATIENCE, || {
+            let status = fleet.status_of(follower).expect("the agent responds");
             let id = fleet.node(leader).id();
             let seen = status.nodes.iter().find(|node| node.id == id);
             let liveness = seen.map(hafleet_api::v1::NodeStatus::liveness);
@@ -57,14 +57,14 @@ fn questions_without_end_hold_up_neither_peers_nor_writes() {
             answers.iter().all(ScopedJoinHandle::is_finished)
         });
         for answer in answers {
-            let answer = answer.join().expect("a command ends");
+            let answer = answer.join().expect("the command finishes");
             let said = format!("{}{}", answer.stdout, answer.stderr);
             let is_told = said.contains("was ended") || said.contains("try again");
             assert!(is_told && answer.code == Some(3), "{answer}");
         }
         fleet.wait_converged(&revision);
     });
-    assert_eq!(term(), before, "the leader was taken for gone");
+    assert_eq!(term(), before, "the leader was considered dead");
 }
 
 /// How many HAProxies check a configuration in a node's namespace.
@@ -90,7 +90,7 @@ fn checks_of_viewers_take_turns_and_an_administrator_waits_for_none() {
     let large = fleet.scratch().file("large.yaml", &large);
     let path = |file: &Path| {
         file.to_str()
-            .expect("a path of plain characters")
+            .expect("a UTF-8 path")
             .to_owned()
     };
     let large = path(&large);
@@ -105,12 +105,12 @@ fn checks_of_viewers_take_turns_and_an_administrator_waits_for_none() {
             scope.spawn(move || client.run(&["spec", "check", large]))
         };
         let answers: Vec<_> = viewers.into_iter().map(check).collect();
-        wait_until("a check of a viewer runs", PATIENCE, || {
+        wait_until("a viewer's check is running", PATIENCE, || {
             checks(fleet, number) > 0
         });
         fleet.apply_everywhere(number, &fleet.spec("meanwhile"));
-        wait_until("the viewers are answered", PATIENCE, || {
-            assert!(checks(fleet, number) <= 1, "they do not take turns");
+        wait_until("all checks finish", PATIENCE, || {
+            assert!(checks(fleet, number) <= 1, "viewers' checks run concurrently");
             answers.iter().all(ScopedJoinHandle::is_finished)
         });
         let is_good = |answer: &Finished| {
@@ -118,7 +118,7 @@ fn checks_of_viewers_take_turns_and_an_administrator_waits_for_none() {
         };
         let answers = answers
             .into_iter()
-            .map(|answer| answer.join().expect("a command ends"));
+            .map(|answer| answer.join().expect("the command finishes"));
         let answers: Vec<_> = answers.collect();
         assert!(answers.iter().all(is_good), "{answers:?}");
         assert!(

@@ -101,10 +101,10 @@ fn a_team_has_the_pages_of_agents_while_the_leader_dies() {
         .env("WATCHING", &watching);
     thread::scope(|scope| {
         let driven = scope.spawn(|| fleet.client().finish(drive));
-        wait_until("somebody watches the fleet", 2 * PATIENCE, || {
+        wait_until("the browser has opened the dashboard", 2 * PATIENCE, || {
             watching.exists() || driven.is_finished()
         });
         fleet.kill_agent(leader);
-        driven.join().expect("a browser").expect_code(0);
+        driven.join().expect("the browser test finishes").expect_code(0);
     });
 }

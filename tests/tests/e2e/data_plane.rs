@@ -25,7 +25,7 @@ fn load(fleet: &Fleet, rate: u32) -> Load {
 }
 
 fn reported(fleet: &Fleet, number: usize) -> v1::HaproxyStatus {
-    wait_for("a node says how its HAProxy is", PATIENCE, || {
+    wait_for("the node reports HAProxy as up", PATIENCE, || {
         let status = fleet.status_of(number)?;
         let own = status
             .nodes
@@ -48,25 +48,25 @@ fn haproxy_outlives_its_agent_and_is_adopted() {
     let process = fleet.node(2).haproxy();
     let load = load(&fleet, 150);
     let mut kept = Kept::open(fleet.outside(), fleet.node(2).traffic()).expect("a connection");
-    kept.ask("/").expect("an answer");
+    kept.ask("/").expect("a response");
 
     fleet.kill_agent(2);
-    kept.ask("/").expect("an answer without an agent");
+    kept.ask("/").expect("a response without an agent");
     fleet.restart(2);
     fleet.wait_formed();
     assert_eq!(
         reported(&fleet, 2).pid,
         process.pid,
-        "it was adopted, not replaced"
+        "HAProxy must be adopted, not replaced"
     );
     assert_eq!(fleet.node(2).haproxy(), process);
-    kept.ask("/").expect("an answer after the agent came back");
+    kept.ask("/").expect("a response after the agent restarted");
 
     fleet.apply_everywhere(1, &fleet.spec("second"));
     assert_eq!(
-        fleet.ask(2).expect("an answer").header(MARKER),
+        fleet.ask(2).expect("a response").header(MARKER),
         Some("second"),
-        "it can be reloaded"
+        "the adopted HAProxy can be reloaded"
     );
     load.stop_whole();
 }
@@ -86,7 +86,7 @@ fn reloads_under_load_lose_nothing() {
         fleet.apply_everywhere(1, &fleet.spec(&marker));
         fleet.wait_served(&marker);
         for (number, before) in fleet.numbers().into_iter().zip(before) {
-            wait_until("a reload is a new process", PATIENCE, || {
+            wait_until("the reload starts a new process", PATIENCE, || {
                 reported(&fleet, number).pid != before
             });
         }
@@ -108,11 +108,11 @@ fn idle_connections_survive_a_reload_for_one_more_request_and_reloads_can_be_ask
     let (fleet, _) = Fleet::serving();
     for round in 0..3 {
         let mut kept = Kept::open(fleet.outside(), fleet.node(1).traffic()).expect("a connection");
-        kept.ask("/").expect("an answer");
+        kept.ask("/").expect("a response");
         let marker = format!("round-{round}");
         fleet.apply_everywhere(1, &fleet.spec(&marker));
         fleet.wait_served(&marker);
-        kept.ask("/").expect("an answer by the old process");
+        kept.ask("/").expect("a response from the old process");
     }
 
     let before = fleet
@@ -121,7 +121,7 @@ fn idle_connections_survive_a_reload_for_one_more_request_and_reloads_can_be_ask
         .map(|number| reported(&fleet, number).pid);
     let before: Vec<_> = before.collect();
     let mut kept = Kept::open(fleet.outside(), fleet.node(2).traffic()).expect("a connection");
-    kept.ask("/").expect("an answer");
+    kept.ask("/").expect("a response");
     // A terminal that closes, or somebody who knows it from other daemons.
     fleet.node(1).agent_process().signal(Signal::HUP);
     let ids: Vec<_> = fleet
@@ -145,7 +145,7 @@ fn idle_connections_survive_a_reload_for_one_more_request_and_reloads_can_be_ask
         assert_eq!(reload.reason, "it was asked for");
     }
     assert_eq!(reloaded.len(), ids.len());
-    kept.ask("/").expect("an answer by the old process");
+    kept.ask("/").expect("a response from the old process");
 }
 
 #[test]
@@ -158,7 +158,7 @@ fn an_agent_killed_in_the_middle_of_reloads_costs_nothing() {
         let marker = format!("round-{round}");
         fleet.apply(leader, &fleet.spec(&marker));
         let (begun, moment) = (Instant::now(), Duration::from_millis(25) * round);
-        wait_until("a moment within the reload comes", PATIENCE, || {
+        wait_until("the delay into the reload elapses", PATIENCE, || {
             begun.elapsed() >= moment
         });
         fleet.kill_agent(victim);
@@ -182,7 +182,7 @@ fn an_agent_killed_while_it_drops_syns_stops_no_traffic() {
         let marker = format!("round-{round}");
         fleet.apply(1, &fleet.spec(&marker));
         let (begun, moment) = (Instant::now(), Duration::from_millis(35) * round);
-        wait_until("a moment within the handover comes", PATIENCE, || {
+        wait_until("the delay into the handover elapses", PATIENCE, || {
             begun.elapsed() >= moment
         });
         fleet.kill_agent(1);
@@ -248,7 +248,7 @@ fn what_one_version_of_haproxy_refuses_does_not_get_into_a_fleet_that_has_it() {
     let file = fleet
         .scratch()
         .file("new.yaml", &with("http-request pause 1ms"));
-    let check = ["spec", "check", file.to_str().expect("plain characters")];
+    let check = ["spec", "check", file.to_str().expect("a UTF-8 path")];
     let refusals = [1, 3].map(|number| fleet.client_of(number).run(&check).expect_code(2));
     let named = refusals.iter().filter(|refusal| {
         let words = refusal
@@ -258,7 +258,7 @@ fn what_one_version_of_haproxy_refuses_does_not_get_into_a_fleet_that_has_it() {
             .join(" ");
         words.contains("refuses it: ") && words.contains("pause")
     });
-    assert_eq!(named.count(), 1, "one takes it: {refusals:?}");
+    assert_eq!(named.count(), 1, "only one version should accept it: {refusals:?}");
     let refused = fleet.client().apply(&with("http-request pause 1ms"), &[]);
     refused.expect_refusal(2, &["pause"]);
     assert_eq!(fleet.current(1), first);

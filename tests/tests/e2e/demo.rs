@@ -64,14 +64,14 @@ fn a_demo_of_two_ends_when_it_is_interrupted() {
 fn a_demo_needs_no_root() {
     let scratch = Scratch::new();
     let program = scratch.path().join("hafleet");
-    fs::copy(hafleet(), &program).expect("a copy that everybody can run");
+    fs::copy(hafleet(), &program).expect("a world-executable copy");
     for directory in ["demo", "home", "tmp", "run", "here"] {
         let path = scratch.directory(directory);
-        std::os::unix::fs::chown(&path, Some(65534), Some(65534)).expect("a directory of nobody");
+        std::os::unix::fs::chown(&path, Some(65534), Some(65534)).expect("chown to nobody");
     }
     use std::os::unix::fs::PermissionsExt as _;
     fs::set_permissions(scratch.path(), fs::Permissions::from_mode(0o755))
-        .expect("a directory for everybody");
+        .expect("a world-readable directory");
     let as_nobody = |command: &mut Command| {
         use std::os::unix::process::CommandExt as _;
         command
@@ -120,7 +120,7 @@ fn a_demo_says_what_is_in_its_way() {
         .expect_code(1)
         .expect_complaint(&[&taken, &running, "127.0.0.11"]);
     let status = first.client("127.0.0.11:7440").status();
-    assert!(status.is_ok(), "its files are there: {status:?}");
+    assert!(status.is_ok(), "the first demo's files must be intact: {status:?}");
 
     let missing = client.run_with(&["demo", "--dir", &dir, "--for", "1s"], |command| {
         command.env("PATH", "/nowhere");
@@ -129,7 +129,7 @@ fn a_demo_says_what_is_in_its_way() {
     missing.expect_complaint(&["haproxy"]);
     first.interrupt();
     first.end();
-    wait_until("nothing is left", Duration::from_secs(10), || {
+    wait_until("all processes have exited", Duration::from_secs(10), || {
         first.namespace().processes().is_empty()
     });
 }
@@ -154,7 +154,7 @@ fn the_books_load_balancer_serves_on_all_nodes_of_a_demo() {
     let mut shell = Command::new("bash");
     shell
         .args(["-euo", "pipefail", "-c", example])
-        .current_dir(demo.directory().parent().expect("it is in another"))
+        .current_dir(demo.directory().parent().expect("a parent directory"))
         .env(
             "PATH",
             format!(

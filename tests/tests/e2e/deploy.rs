@@ -265,7 +265,7 @@ fn what_the_stop_of_a_machine_drained_its_start_takes_back() {
     let stage = Stage::set();
     stage.stand_in("hafleet", NOBODY);
     assert_ends(&stage.run("systemd/hafleet-drain", &["start"], NODE), 0);
-    assert_eq!(stage.calls(), Vec::<String>::new(), "nothing to take back");
+    assert_eq!(stage.calls(), Vec::<String>::new(), "there is no drain to revert");
 
     assert_ends(&stage.run("systemd/hafleet-drain", &["stop"], NODE), 0);
     let drained = "hafleet node drain lb1 --wait 5m -m the machine stops";
@@ -367,13 +367,13 @@ fn packages_are_installed_when_another_program_has_let_go_of_apt() {
     let conf = scratch.file("apt.conf", &conf);
     let lock = fs::File::create(lists.join("lock")).expect("a file");
     let locked = rustix::fs::fcntl_lock(&lock, FlockOperation::LockExclusive);
-    locked.expect("nobody else knows it");
+    locked.expect("no other process holds the lock");
 
     let mut script = Command::new(deploy().join("../scripts/install-missing"));
     script.arg("no-such-program:no-such-package");
     script.env("APT_CONFIG", conf).env("LC_ALL", "de_DE.UTF-8");
     let script = script.stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut running = script.spawn().expect("it runs");
+    let mut running = script.spawn().expect("the script starts");
     let said = BufReader::new(running.stdout.take().expect("a pipe")).lines();
     let said: Vec<_> = said.map_while(Result::ok).take(2).collect();
     let who = format!("process {}", std::process::id());
@@ -383,7 +383,7 @@ fn packages_are_installed_when_another_program_has_let_go_of_apt() {
     );
 
     drop(lock);
-    let ended = running.wait_with_output().expect("it ends");
+    let ended = running.wait_with_output().expect("the script exits");
     assert_ends(&ended, 1);
     let words = String::from_utf8_lossy(&ended.stderr);
     assert!(words.contains("no-such-package"), "{words}");
