@@ -1,5 +1,5 @@
-//! Attacks on the agents' port: random bytes of every kind, a flood of bad connections, and peers that are slow
-//! on purpose. The fleet goes on, and nobody takes anybody for dead.
+//! Denial-of-service attempts on the agent port: random bytes at each protocol layer, connection floods and
+//! deliberately slow peers. The fleet must keep working, and no node may be considered dead.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -14,12 +14,12 @@ use hafleet_tests::flood::Flood;
 use hafleet_tests::stranger::Stranger;
 use hafleet_tests::{Fleet, Namespace, lasting};
 
-/// HTTP/2's opening by the client (RFC 9113 section 3.4): the preface and an empty SETTINGS frame.
+/// The HTTP/2 client connection preface, including an empty SETTINGS frame (RFC 9113 section 3.4).
 const OPENING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
-/// How much memory an agent may have, in kB.
+/// The limit on an agent's resident memory.
 const MEMORY_KB: u64 = 400_000;
 
-/// Bytes that repeat for no reason, other ones for each seed.
+/// A seeded pseudorandom generator.
 struct Noise(u64);
 
 impl Noise {
@@ -32,13 +32,13 @@ impl Noise {
         mixed ^ (mixed >> 31)
     }
 
-    fn bytes(&mut self, most: u64) -> Vec<u8> {
-        let length = self.next() % most + 1;
+    fn bytes(&mut self, max_length: u64) -> Vec<u8> {
+        let length = self.next() % max_length + 1;
         (0..length).map(|_| self.next().to_be_bytes()[0]).collect()
     }
 }
 
-/// What every attacker needs.
+/// State shared by the attacking threads.
 struct Attack<'a> {
     target: SocketAddr,
     stop: &'a AtomicBool,
@@ -46,6 +46,7 @@ struct Attack<'a> {
 }
 
 impl Attack<'_> {
+    /// Counts an attempt and returns whether the attack should continue.
     fn goes_on(&self) -> bool {
         self.thrown.fetch_add(1, Ordering::Relaxed);
         !self.stop.load(Ordering::Relaxed)
@@ -53,48 +54,48 @@ impl Attack<'_> {
 
     fn connect(&self) -> Option<TcpStream> {
         let stream = TcpStream::connect_timeout(&self.target, Duration::from_secs(1)).ok()?;
-        let limit = Some(Duration::from_millis(20));
-        stream.set_read_timeout(limit).ok()?;
-        stream.set_write_timeout(limit).ok()?;
+        let timeout = Some(Duration::from_millis(20));
+        stream.set_read_timeout(timeout).ok()?;
+        stream.set_write_timeout(timeout).ok()?;
         Some(stream)
     }
 
-    /// Bytes without TLS, and such that begin as TLS does.
+    /// Sends random bytes without TLS. Half of the payloads start like a TLS handshake.
     fn bare(&self, seed: u64) {
-        let mut noise = Noise(seed);
+        let mut rng = Noise(seed);
         while self.goes_on() {
             let Some(mut stream) = self.connect() else {
                 continue;
             };
-            let mut bytes = noise.bytes(4_000);
-            if noise.next().is_multiple_of(2) {
-                // The head of a record with a ClientHello (RFC 8446 section 5.1).
-                let head = [22, 3, 1, 2, 0, 1, 0, 1, 252, 3, 3];
-                bytes.splice(0..0, head);
+            let mut bytes = rng.bytes(4_000);
+            if rng.next().is_multiple_of(2) {
+                // The header of a record that contains a ClientHello (RFC 8446 section 5.1).
+                let header = [22, 3, 1, 2, 0, 1, 0, 1, 252, 3, 3];
+                bytes.splice(0..0, header);
             }
             let _ = stream.write_all(&bytes);
             let _ = stream.read(&mut [0; 512]);
         }
     }
 
-    /// Connections that say one byte now and then and hold their places.
+    /// Holds many connections open by occasionally sending one byte on each.
     fn slow(&self) {
-        let mut held = Vec::new();
+        let mut streams = Vec::new();
         while self.goes_on() {
-            held.extend(self.connect());
-            for stream in &mut held {
+            streams.extend(self.connect());
+            for stream in &mut streams {
                 let _ = stream.write(b"\x16");
             }
-            if held.len() >= 300 {
-                held.drain(..100);
+            if streams.len() >= 300 {
+                streams.drain(..100);
             }
         }
     }
 }
 
-/// Frames of whoever has a certificate.
-fn from_a_peer(stranger: &Stranger<'_>, fleet: &Fleet, seed: u64, attack: &Attack<'_>) {
-    let mut noise = Noise(seed);
+/// Sends random HTTP/2 frames and gRPC messages with a valid node certificate.
+fn from_a_peer(client: &Stranger<'_>, fleet: &Fleet, seed: u64, attack: &Attack<'_>) {
+    let mut rng = Noise(seed);
     let paths = [
         "/hafleet.v1.Peer/Gossip",
         "/hafleet.v1.Peer/Heads",
@@ -109,18 +110,19 @@ fn from_a_peer(stranger: &Stranger<'_>, fleet: &Fleet, seed: u64, attack: &Attac
     ];
     while attack.goes_on() {
         let target = fleet.node(1);
-        if noise.next().is_multiple_of(4) {
-            let bytes = noise.bytes(20_000);
-            stranger.throw(target, &[OPENING, &bytes].concat());
+        if rng.next().is_multiple_of(4) {
+            let bytes = rng.bytes(20_000);
+            client.throw(target, &[OPENING, &bytes].concat());
             continue;
         }
-        let at = usize::try_from(noise.next()).unwrap_or_default() % paths.len();
-        let messages = (0..noise.next() % 4).map(|_| noise.bytes(3_000)).collect();
-        let _ = stranger.call(target, paths[at], messages);
+        let index = usize::try_from(rng.next()).unwrap_or_default() % paths.len();
+        let messages = (0..rng.next() % 4).map(|_| rng.bytes(3_000)).collect();
+        let _ = client.call(target, paths[index], messages);
     }
 }
 
-/// What must be so at any moment: everybody is live, one leads, and no agent grows without end.
+/// Conditions that must hold throughout an attack: all nodes are live, the leader is unchanged and memory use is
+/// bounded.
 struct Watch {
     leader: usize,
     processes: Vec<u32>,
@@ -141,8 +143,8 @@ impl Watch {
         for number in fleet.numbers() {
             let status = fleet.status_of(number).expect("the agent responds");
             let leader = fleet.node(self.leader).id();
-            let leads = status.leadership.expect("a leadership").leader;
-            assert_eq!(leads, leader, "as node {number} sees it");
+            let reported_leader = status.leadership.expect("a leadership").leader;
+            assert_eq!(reported_leader, leader, "as node {number} sees it");
             for node in &status.nodes {
                 assert_eq!(node.liveness(), Liveness::Live, "as {number} sees {node:?}");
             }
@@ -157,8 +159,8 @@ impl Watch {
 fn memory_kb(pid: u32) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("the agent runs");
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    let words = line.and_then(|line| line.split_whitespace().next());
-    words
+    let value = line.and_then(|line| line.split_whitespace().next());
+    value
         .and_then(|number| number.parse().ok())
         .expect("a number")
 }
@@ -169,18 +171,18 @@ fn port_of(fleet: &Fleet, number: usize) -> SocketAddr {
 
 #[test]
 #[ignore = "needs root"]
-fn random_bytes_disturb_nobody() {
+fn random_bytes_do_not_disrupt_the_fleet() {
     let (fleet, revision) = Fleet::serving();
     let bystanders: Vec<_> = (0..3).map(|number| fleet.bystander(number)).collect();
-    let foreign =
+    let foreign_ca =
         hafleet_tests::authority::Authority::create("shop", fleet.scratch().directory("foreign"));
-    let mallory = foreign.person("mallory", "admin");
-    let watch = Watch::new(&fleet);
-    let (stop, thrown) = (AtomicBool::new(false), AtomicU64::new(0));
+    let mallory = foreign_ca.person("mallory", "admin");
+    let invariants = Watch::new(&fleet);
+    let (stop, attempts) = (AtomicBool::new(false), AtomicU64::new(0));
     let attack = Attack {
         target: port_of(&fleet, 1),
         stop: &stop,
-        thrown: &thrown,
+        thrown: &attempts,
     };
     std::thread::scope(|scope| {
         scope.spawn(|| bystanders[0].run(|| attack.bare(1)));
@@ -188,65 +190,65 @@ fn random_bytes_disturb_nobody() {
         scope.spawn(|| foreigner(&fleet, &bystanders[2], &mallory, &attack));
         scope.spawn(|| {
             let node = fleet.node(3);
-            let stranger = Stranger::new(node, &node.settings().identity);
-            from_a_peer(&stranger, &fleet, 2, &attack);
+            let client = Stranger::new(node, &node.settings().identity);
+            from_a_peer(&client, &fleet, 2, &attack);
         });
-        let begun = Instant::now();
-        let length = lasting(Duration::from_secs(8), Duration::from_secs(60));
-        let looked = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-            while begun.elapsed() < length {
-                watch.look(&fleet);
+        let started = Instant::now();
+        let duration = lasting(Duration::from_secs(8), Duration::from_secs(60));
+        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+            while started.elapsed() < duration {
+                invariants.look(&fleet);
             }
         }));
         stop.store(true, Ordering::Relaxed);
-        if let Err(panic) = looked {
+        if let Err(panic) = result {
             std::panic::resume_unwind(panic);
         }
     });
-    let count = thrown.load(Ordering::Relaxed);
+    let count = attempts.load(Ordering::Relaxed);
     assert!(count > 200, "only {count} attempts were made");
-    watch.look(&fleet);
+    invariants.look(&fleet);
     fleet.wait_converged(&revision);
     fleet.apply_everywhere(2, &fleet.spec("second"));
 }
 
-/// TLS as it should be, with a certificate that is good for nothing here.
-fn foreigner(fleet: &Fleet, home: &Namespace, identity: &Path, attack: &Attack<'_>) {
-    let stranger = Stranger::elsewhere(home, identity);
-    let mut noise = Noise(3);
+/// Sends random bytes over a well-formed TLS connection, with a certificate from a foreign CA.
+fn foreigner(fleet: &Fleet, namespace: &Namespace, identity: &Path, attack: &Attack<'_>) {
+    let client = Stranger::elsewhere(namespace, identity);
+    let mut rng = Noise(3);
     while attack.goes_on() {
-        stranger.throw(fleet.node(1), &noise.bytes(2_000));
+        client.throw(fleet.node(1), &rng.bytes(2_000));
     }
 }
 
 #[test]
 #[ignore = "needs root"]
-fn an_apply_is_as_fast_as_ever_while_bad_connections_pour_in() {
+fn apply_stays_fast_during_a_connection_flood() {
     let (fleet, _) = Fleet::serving();
-    let watch = Watch::new(&fleet);
+    let invariants = Watch::new(&fleet);
     let bystander = fleet.bystander(0);
-    let flood = Flood::start(&bystander, port_of(&fleet, watch.leader), 1_000);
+    let flood = Flood::start(&bystander, port_of(&fleet, invariants.leader), 1_000);
     hafleet_tests::wait_until("the flood is under way", Duration::from_secs(20), || {
         flood.made() > 1_000
     });
     for round in 0..3 {
         let spec = fleet.spec(&format!("round-{round}"));
-        let begun = Instant::now();
+        let started = Instant::now();
         let revision = fleet.apply(fleet.numbers()[0], &spec);
-        let took = begun.elapsed();
-        // The bench measures it; here the machine is busy with other tests.
-        assert!(took < Duration::from_secs(10), "{took:?}");
+        let elapsed = started.elapsed();
+        // The limit is generous because other tests share the machine. The benchmarks measure the actual latency.
+        assert!(elapsed < Duration::from_secs(10), "{elapsed:?}");
         fleet.wait_converged(&revision);
-        watch.look(&fleet);
+        invariants.look(&fleet);
     }
     fleet
-        .node(watch.leader)
+        .node(invariants.leader)
         .wait_logged("connections are turned away");
 }
 
 #[test]
 #[ignore = "needs root"]
-fn limits_of_the_agents_file_hold() {
+fn configured_limits_are_enforced() {
     let fleet = Fleet::builder()
         .nodes(1)
         .settings(|settings| {
@@ -256,13 +258,13 @@ fn limits_of_the_agents_file_hold() {
         .start();
     let bystander = fleet.bystander(0);
     let target = port_of(&fleet, 1);
-    // Of ten that say nothing five are held until their handshake is overdue, and the rest are ended at once.
-    let ended = bystander.run(|| {
+    // Of ten idle connections, five stay open until the handshake timeout and five are closed immediately.
+    let closed = bystander.run(|| {
         let connect = |_| TcpStream::connect(target).expect("the port is open");
         let streams: Vec<_> = (0..10).map(connect).collect();
-        let is_ended = |mut stream: TcpStream| {
-            let limit = Some(Duration::from_secs(2));
-            stream.set_read_timeout(limit).expect("a valid timeout");
+        let is_closed = |mut stream: TcpStream| {
+            let timeout = Some(Duration::from_secs(2));
+            stream.set_read_timeout(timeout).expect("a valid timeout");
             match stream.read(&mut [0; 16]) {
                 Ok(length) => length == 0,
                 Err(error) => error.kind() == std::io::ErrorKind::ConnectionReset,
@@ -270,22 +272,22 @@ fn limits_of_the_agents_file_hold() {
         };
         streams
             .into_iter()
-            .map(|stream| std::thread::spawn(move || is_ended(stream)))
+            .map(|stream| std::thread::spawn(move || is_closed(stream)))
             .collect::<Vec<_>>()
             .into_iter()
             .filter_map(|thread| thread.join().ok())
-            .filter(|ended| *ended)
+            .filter(|closed| *closed)
             .count()
     });
-    assert_eq!(ended, 5);
+    assert_eq!(closed, 5);
 
     let client = fleet.client();
-    let refused = (0..30).find_map(|_| {
+    let rejected = (0..30).find_map(|_| {
         let finished = client.run(&["status"]);
         (finished.code != Some(0)).then_some(finished)
     });
-    let refused = refused.expect("thirty calls exceed the limit of one per second");
-    refused.expect_complaint(&["limits.requests_per_second"]);
+    let rejected = rejected.expect("thirty calls exceed the limit of one per second");
+    rejected.expect_complaint(&["limits.requests_per_second"]);
     fleet.node(1).wait_logged("connections are turned away");
     fleet.node(1).wait_logged("calls are refused");
 }

@@ -1,4 +1,5 @@
-//! Rejected credentials are reloaded, and a denial changes the leader only if another node has access.
+//! AWS credentials and permissions: rejected credentials are reloaded, and a denial changes the leader only if another
+//! node has access.
 
 use std::time::{Duration, Instant};
 
@@ -14,11 +15,11 @@ fn spec(role: &str, dns_name: &str) -> String {
     spec_of(&source, &[]) + &format!("dns: {{records: [{{zone: {ZONE}, name: {dns_name}}}]}}\n")
 }
 
-fn has_error(words: &str) -> impl Fn(&v1::ListSourcesResponse) -> bool {
+fn has_error(message: &str) -> impl Fn(&v1::ListSourcesResponse) -> bool {
     move |list| {
         list.sources
             .iter()
-            .any(|source| source.error.contains(words))
+            .any(|source| source.error.contains(message))
     }
 }
 

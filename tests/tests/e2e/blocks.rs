@@ -1,4 +1,5 @@
-//! Clients that are blocked: on every load balancer, without a reload, for as long as it holds and no longer.
+//! Blocklists and deny lists. A block takes effect on every node without a reload, and lasts until it expires or is
+//! removed.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -10,19 +11,19 @@ use hafleet_tests::namespace::Namespace;
 use hafleet_tests::request::{Fault, ask_from};
 use hafleet_tests::{Client, Fleet, wait_for};
 
-/// Where [`Fleet::bystander`] 1 is.
+/// The address of [`Fleet::bystander`] 1.
 const ATTACKER: &str = "10.77.0.201";
 
-fn asked(client: &Namespace, to: SocketAddr) -> Result<(), Fault> {
-    ask_from(client, to, Duration::from_secs(5)).map(drop)
+fn asked(client: &Namespace, target: SocketAddr) -> Result<(), Fault> {
+    ask_from(client, target, Duration::from_secs(5)).map(drop)
 }
 
-/// Each of the nodes `numbers` refuses `client` now.
+/// Asserts that each of the nodes `numbers` responds to `client` with 403.
 #[track_caller]
 fn assert_refused(fleet: &Fleet, client: &Namespace, numbers: &[usize]) {
     for number in numbers {
-        let answer = asked(client, fleet.node(*number).traffic());
-        assert_eq!(answer, Err(Fault::Status(403)), "node {number}");
+        let response = asked(client, fleet.node(*number).traffic());
+        assert_eq!(response, Err(Fault::Status(403)), "node {number}");
     }
 }
 
@@ -44,31 +45,31 @@ fn blocks(fleet: &Fleet) -> v1::ListBlocksResponse {
 
 #[test]
 #[ignore = "needs root"]
-fn an_attacker_is_stopped_everywhere_and_nobody_locks_himself_out() {
+fn block_applies_to_all_nodes_and_prevents_lockout() {
     let (fleet, _) = Fleet::serving();
     let attacker = fleet.bystander(1);
-    let away = fleet.follower();
-    let (all, there) = (fleet.numbers(), fleet.but(&[away]));
+    let stopped = fleet.follower();
+    let (all, running) = (fleet.numbers(), fleet.but(&[stopped]));
     assert_served(&fleet, &attacker, &all);
     let before: Vec<_> = all
         .iter()
         .map(|number| fleet.node(*number).haproxy())
         .collect();
-    fleet.kill_agent(away);
+    fleet.kill_agent(stopped);
     let blocked = fleet
         .client()
         .run(&["block", ATTACKER, "--for", "1h", "-m", "scans"]);
     let blocked = blocked.expect_code(0);
     eprintln!("blocked after {:?}", blocked.took);
-    assert_refused(&fleet, &attacker, &there);
-    let named = format!("not on {}", fleet.node(away).id());
-    assert!(blocked.stderr.contains(&named), "{blocked}");
-    fleet.assert_serves(there[0], "first");
+    assert_refused(&fleet, &attacker, &running);
+    let warning = format!("not on {}", fleet.node(stopped).id());
+    assert!(blocked.stderr.contains(&warning), "{blocked}");
+    fleet.assert_serves(running[0], "first");
 
-    fleet.restart(away);
+    fleet.restart(stopped);
     wait_for("the restarted node blocks too", PATIENCE, || match asked(
         &attacker,
-        fleet.node(away).traffic(),
+        fleet.node(stopped).traffic(),
     ) {
         Err(Fault::Status(403)) => Ok(()),
         other => Err(format!("{other:?}")),
@@ -83,12 +84,12 @@ fn an_attacker_is_stopped_everywhere_and_nobody_locks_himself_out() {
     assert_refused(&fleet, &attacker, &all);
 
     let list = blocks(&fleet);
-    let one = &list.networks[0];
-    assert_eq!(one.network, ATTACKER);
-    assert!(one.refused >= 5, "{list:#?}");
-    let by = one.provenance.clone().unwrap_or_default();
+    let entry = &list.networks[0];
+    assert_eq!(entry.network, ATTACKER);
+    assert!(entry.refused >= 5, "{list:#?}");
+    let provenance = entry.provenance.clone().unwrap_or_default();
     assert_eq!(
-        (by.author.as_str(), by.comment.as_str()),
+        (provenance.author.as_str(), provenance.comment.as_str()),
         ("ada (admin)", "scans")
     );
     let table = fleet.client().run(&["blocks"]).expect_code(0).stdout;
@@ -106,13 +107,13 @@ fn an_attacker_is_stopped_everywhere_and_nobody_locks_himself_out() {
 
     let outside = fleet.outside_address().to_string();
     let node = fleet.node(2).address().to_string();
-    for (network, why) in [
+    for (network, reason) in [
         (outside.as_str(), "you come from"),
         (&node, "load balancer n2"),
         ("0.0.0.0/0", "wider"),
     ] {
-        let refused = fleet.client().run(&["block", network]).expect_code(3);
-        assert!(refused.stderr.contains(why), "{refused}");
+        let rejected = fleet.client().run(&["block", network]).expect_code(3);
+        assert!(rejected.stderr.contains(reason), "{rejected}");
     }
     fleet.authority().person("vera", "viewer");
     let vera = fleet.client_as("vera", &all);
@@ -133,27 +134,27 @@ fn an_attacker_is_stopped_everywhere_and_nobody_locks_himself_out() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_feed_that_fails_lets_nobody_in() {
+fn broken_feed_keeps_the_previous_deny_list() {
     let fleet = Fleet::builder().nodes(1).start();
     let attacker = fleet.bystander(1);
     let spec = fleet.spec("first");
-    let denying = "access: [{deny_file: feed.txt}]\n    default_backend:";
-    let spec = spec.replacen("default_backend:", denying, 1);
+    let deny_rule = "access: [{deny_file: feed.txt}]\n    default_backend:";
+    let spec = spec.replacen("default_backend:", deny_rule, 1);
     fleet.apply_everywhere(1, &format!("{spec}files: {{feed.txt: \"192.0.2.0\\n\"}}\n"));
     assert_served(&fleet, &attacker, &[1]);
     let put = |content: &str, options: &[&str]| {
         let file = fleet.scratch().file("feed.txt", content);
-        let words = ["file", "put", "feed.txt", file.to_str().unwrap_or_default()];
-        fleet.client().run(&[&words[..], options].concat())
+        let args = ["file", "put", "feed.txt", file.to_str().unwrap_or_default()];
+        fleet.client().run(&[&args[..], options].concat())
     };
     let networks = |count: u8| (0..count).map(|last| format!("192.0.2.{last}\n"));
     let feed = format!("; of today\nnowhere\n{ATTACKER} ; scans\n");
     let feed = feed + &networks(20).collect::<String>();
-    let taken = put(&feed, &["--wait", "30s"]).expect_code(0);
-    taken.expect_complaint(&["line 2 is not an address"]);
+    let accepted = put(&feed, &["--wait", "30s"]).expect_code(0);
+    accepted.expect_complaint(&["line 2 is not an address"]);
     assert_refused(&fleet, &attacker, &[1]);
 
-    let is_told = || {
+    let is_reported = || {
         let status = fleet.client().run(&["status"]).expect_code(0).stdout;
         status.contains("stays as it was: feed.txt")
     };
@@ -161,22 +162,22 @@ fn a_feed_that_fails_lets_nobody_in() {
     put(&networks(10).collect::<String>(), &[]).expect_refusal(2, &["had 21"]);
     assert_refused(&fleet, &attacker, &[1]);
     wait_for("the problem is reported", PATIENCE, || {
-        is_told().then_some(()).ok_or("")
+        is_reported().then_some(()).ok_or("")
     });
     put("192.0.2.1\n", &["--allow-shorter", "--wait", "30s"]).expect_code(0);
     assert_served(&fleet, &attacker, &[1]);
     wait_for("the problem clears", PATIENCE, || {
-        (!is_told()).then_some(()).ok_or("")
+        (!is_reported()).then_some(()).ok_or("")
     });
 }
 
 #[test]
 #[ignore = "needs root"]
-fn published_lists_are_converted_and_lock_nobody_out() {
+fn published_lists_are_normalized_and_cause_no_lockout() {
     let fleet = Fleet::builder().nodes(1).start();
-    let (client, attacker, visitor) = (fleet.client(), fleet.bystander(1), fleet.bystander(2));
-    let denying = "access: [{deny_file: feed.txt}]\n    default_backend:";
-    let spec = fleet.spec("first").replacen("default_backend:", denying, 1);
+    let (client, attacker, other_client) = (fleet.client(), fleet.bystander(1), fleet.bystander(2));
+    let deny_rule = "access: [{deny_file: feed.txt}]\n    default_backend:";
+    let spec = fleet.spec("first").replacen("default_backend:", deny_rule, 1);
     let apply = |entry: &str| {
         let spec = format!("{spec}files:\n  feed.txt: {entry}\n");
         let file = fleet
@@ -221,9 +222,9 @@ fn published_lists_are_converted_and_lock_nobody_out() {
     let feed = format!("{{\"cidr\": \"::ffff:{ATTACKER}\"}}\n0.0.0.0/0\n10.77.0.0/16\n");
     put(&feed, &[]).expect_complaint(&["line 2 (0.0.0.0/0) is skipped", "load balancer n1"]);
     assert_refused(&fleet, &attacker, &[1]);
-    assert_served(&fleet, &visitor, &[1]);
+    assert_served(&fleet, &other_client, &[1]);
     put(&feed, &["--force"]);
-    assert_refused(&fleet, &visitor, &[1]);
+    assert_refused(&fleet, &other_client, &[1]);
     apply(r#""128.0.0.0/1\n""#)
         .expect_code(0)
         .expect_complaint(&["128.0.0.0/1 is denied"]);
@@ -232,14 +233,14 @@ fn published_lists_are_converted_and_lock_nobody_out() {
         .run(&["block", "10.77.0.200-10.77.0.201"])
         .expect_code(0);
     assert_refused(&fleet, &attacker, &[1]);
-    assert_served(&fleet, &visitor, &[1]);
+    assert_served(&fleet, &other_client, &[1]);
 }
 
 /// The first agent is of the version that `HAFLEET_PREVIOUS` names, if there is one: it knows nothing of blocks. Where several could
 /// lead, the first does.
 #[test]
 #[ignore = "needs root"]
-fn an_agent_of_an_earlier_version_comes_to_lead_a_fleet_with_blocks() {
+fn blocks_survive_a_leader_of_the_previous_version() {
     let previous = previous_hafleet();
     let is_old = previous.is_some();
     let fleet = Fleet::builder().settings(move |settings| {
@@ -248,11 +249,11 @@ fn an_agent_of_an_earlier_version_comes_to_lead_a_fleet_with_blocks() {
         }
     });
     let fleet = fleet.start();
-    let (attacker, new) = (fleet.bystander(1), [2, 3]);
-    // An agent that has just started looks around first, and another one leads.
-    let have_lead = |is_first: bool| {
+    let (attacker, current_nodes) = (fleet.bystander(1), [2, 3]);
+    // An agent that has just restarted waits before it claims leadership, so another node takes over.
+    let force_leader = |should_n1_lead: bool| {
         let mut kills = 0;
-        while (fleet.leader() == 1) != is_first {
+        while (fleet.leader() == 1) != should_n1_lead {
             let leader = fleet.leader();
             fleet.kill_agent(leader);
             fleet.leader_among(&fleet.but(&[leader]));
@@ -262,24 +263,24 @@ fn an_agent_of_an_earlier_version_comes_to_lead_a_fleet_with_blocks() {
             assert!(kills < 10, "node {} is still the leader", fleet.leader());
         }
     };
-    have_lead(false);
+    force_leader(false);
     fleet.apply_everywhere(2, &fleet.spec("first"));
     let block = |network: &str| fleet.client_of(2).run(&["block", network]);
     let blocked = block(ATTACKER).expect_code(i32::from(is_old));
-    let told = "not on n1: its agent is of an earlier version";
-    assert_eq!(blocked.stderr.contains(told), is_old, "{blocked}");
-    assert_refused(&fleet, &attacker, &new);
+    let warning = "not on n1: its agent is of an earlier version";
+    assert_eq!(blocked.stderr.contains(warning), is_old, "{blocked}");
+    assert_refused(&fleet, &attacker, &current_nodes);
 
-    have_lead(true);
+    force_leader(true);
     fleet.apply_everywhere(2, &fleet.spec("second"));
-    for words in [["node", "drain", "n3"], ["node", "undrain", "n3"]] {
-        fleet.client().run(&words).expect_code(0);
+    for args in [["node", "drain", "n3"], ["node", "undrain", "n3"]] {
+        fleet.client().run(&args).expect_code(0);
     }
-    assert_refused(&fleet, &attacker, &new);
-    let refused = block("203.0.113.7");
-    assert_eq!(refused.code, Some(if is_old { 3 } else { 0 }), "{refused}");
+    assert_refused(&fleet, &attacker, &current_nodes);
+    let output = block("203.0.113.7");
+    assert_eq!(output.code, Some(if is_old { 3 } else { 0 }), "{output}");
 
-    have_lead(false);
+    force_leader(false);
     let unblocked = fleet.client_of(2).run(&["unblock", ATTACKER]);
     unblocked.expect_code(i32::from(is_old));
     assert_served(&fleet, &attacker, &fleet.numbers());
@@ -294,13 +295,13 @@ fn follower_relays_the_largest_block_request() {
     let networks: Vec<_> = (0..10_000)
         .map(|index| format!("100.64.{}.{}", index / 256, index % 256))
         .collect();
-    let block = |more: &[&str]| {
+    let block = |extra_args: &[&str]| {
         let mut args = vec!["block"];
         args.extend(
             networks
                 .iter()
                 .map(String::as_str)
-                .chain(more.iter().copied()),
+                .chain(extra_args.iter().copied()),
         );
         follower.run(&args)
     };

@@ -1,4 +1,4 @@
-//! Certificates of the traffic: put through any agent, served by every node, replaced without a reload.
+//! Uploaded TLS certificates: any agent accepts them, every node serves them, and replacing one needs no reload.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -13,11 +13,11 @@ use hafleet_tests::{Fleet, wait_for};
 
 const TLS_PORT: u16 = 8443;
 
-fn make(fleet: &Fleet, directory: &str, name: &str, kind: &str) -> Certificate {
-    Certificate::make(fleet.scratch().directory(directory), name, kind)
+fn make(fleet: &Fleet, directory: &str, name: &str, key_type: &str) -> Certificate {
+    Certificate::make(fleet.scratch().directory(directory), name, key_type)
 }
 
-/// A spec that also serves TLS with `certificates`.
+/// Returns a spec with an additional TLS bind that uses `certificates`.
 fn spec(fleet: &Fleet, marker: &str, certificates: &str) -> String {
     let bind = format!(
         "    binds:\n      - {{ address: node, port: {TLS_PORT}, tls: {{ certificates: [{certificates}] }} }}\n"
@@ -26,11 +26,11 @@ fn spec(fleet: &Fleet, marker: &str, certificates: &str) -> String {
 }
 
 fn put(fleet: &Fleet, number: usize, files: &[String]) -> v1::WriteCertificateResponse {
-    let mut words = vec!["certificate", "put", "www.pem", "--output", "json"];
-    words.extend(files.iter().map(String::as_str));
-    let written = fleet.client_of(number).run(&words).expect_code(0);
-    let response: v1::WriteCertificateResponse = written.json();
-    assert!(response.committed, "{written}");
+    let mut args = vec!["certificate", "put", "www.pem", "--output", "json"];
+    args.extend(files.iter().map(String::as_str));
+    let output = fleet.client_of(number).run(&args).expect_code(0);
+    let response: v1::WriteCertificateResponse = output.json();
+    assert!(response.committed, "{output}");
     response
 }
 
@@ -38,23 +38,23 @@ fn wait_shown(fleet: &Fleet, name: &str) {
     for number in fleet.numbers() {
         let address: SocketAddr = (fleet.node(number).address(), TLS_PORT).into();
         wait_for("the node presents the certificate", PATIENCE, || {
-            let seen = shown(&fleet.client(), fleet.outside(), address);
-            if seen.as_deref() == Some(name) {
+            let presented = shown(&fleet.client(), fleet.outside(), address);
+            if presented.as_deref() == Some(name) {
                 Ok(())
             } else {
-                Err(format!("node {number} presents {seen:?}, not {name}"))
+                Err(format!("node {number} presents {presented:?}, not {name}"))
             }
         });
     }
 }
 
 fn list(fleet: &Fleet, number: usize) -> Vec<v1::CertificateInfo> {
-    let words = ["certificate", "list", "--output", "json"];
-    let finished = fleet.client_of(number).run(&words).expect_code(0);
+    let args = ["certificate", "list", "--output", "json"];
+    let finished = fleet.client_of(number).run(&args).expect_code(0);
     finished.json::<v1::ListCertificatesResponse>().certificates
 }
 
-/// The file of `www.pem` on node `number`.
+/// Returns the path of `www.pem` on node `number`.
 fn file_on(fleet: &Fleet, number: usize) -> PathBuf {
     let home = &fleet.node(number).settings().home;
     home.join("data/haproxy/certificates/www.pem")
@@ -62,13 +62,14 @@ fn file_on(fleet: &Fleet, number: usize) -> PathBuf {
 
 #[test]
 #[ignore = "needs root"]
-fn a_certificate_is_rotated_on_every_node_without_a_reload() {
+fn certificate_is_rotated_on_every_node_without_a_reload() {
     let fleet = Fleet::builder().start();
     let follower = fleet.follower();
-    let one = make(&fleet, "one", "one.example.com", "ec:prime256v1");
-    let files = ["key.pem", "chain.pem", "cert.pem"].map(|name| one.file(name));
+    let first = make(&fleet, "one", "one.example.com", "ec:prime256v1");
+    let files = ["key.pem", "chain.pem", "cert.pem"].map(|name| first.file(name));
     put(&fleet, follower, &files);
-    // It can be used at once, also where the leader has to check the spec.
+    // The certificate is usable immediately, even though it was uploaded to a follower and the leader validates the
+    // spec.
     fleet.apply_everywhere(follower, &spec(&fleet, "first", "www.pem"));
     wait_shown(&fleet, "one.example.com");
     let before: Vec<_> = fleet
@@ -77,16 +78,16 @@ fn a_certificate_is_rotated_on_every_node_without_a_reload() {
         .map(|number| fleet.node(number).haproxy())
         .collect();
 
-    let two = make(&fleet, "two", "two.example.com", "rsa:2048");
-    let all = fleet.scratch().file("all.pem", &two.pem());
+    let second = make(&fleet, "two", "two.example.com", "rsa:2048");
+    let bundle = fleet.scratch().file("all.pem", &second.pem());
     let client = fleet.client_of(follower);
-    let words = ["certificate", "put", "www.pem", &all.display().to_string()];
-    let lost = "www.pem is no more for one.example.com, and is used by web";
-    assert_eq!(Terminal::answered(&client, &words, lost, "n\n"), Some(3));
-    let words = ["certificate", "remove", "www.pem", "--force"];
-    let lost = "www.pem and its key are deleted for good, and used by web";
-    assert_eq!(Terminal::answered(&client, &words, lost, "n\n"), Some(3));
-    let written = put(&fleet, follower, &[all.display().to_string()]);
+    let args = ["certificate", "put", "www.pem", &bundle.display().to_string()];
+    let prompt = "www.pem is no more for one.example.com, and is used by web";
+    assert_eq!(Terminal::answered(&client, &args, prompt, "n\n"), Some(3));
+    let args = ["certificate", "remove", "www.pem", "--force"];
+    let prompt = "www.pem and its key are deleted for good, and used by web";
+    assert_eq!(Terminal::answered(&client, &args, prompt, "n\n"), Some(3));
+    let written = put(&fleet, follower, &[bundle.display().to_string()]);
     wait_shown(&fleet, "two.example.com");
     for (number, process) in fleet.numbers().into_iter().zip(&before) {
         assert_eq!(fleet.node(number).haproxy(), *process, "HAProxy must not reload");
@@ -94,20 +95,20 @@ fn a_certificate_is_rotated_on_every_node_without_a_reload() {
         let on_disk = fs::read_to_string(&file).unwrap();
         assert_eq!(
             on_disk,
-            two.pem(),
+            second.pem(),
             "a restarted HAProxy must load the new certificate"
         );
         let mode = fs::metadata(&file).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
     }
-    let again = put(&fleet, follower, &[all.display().to_string()]);
+    let again = put(&fleet, follower, &[bundle.display().to_string()]);
     assert!(again.unchanged && again.revision == written.revision);
 
-    // An agent that was away brings its HAProxy to what was put meanwhile, in the same process.
+    // A restarted agent installs the certificate that it missed, without reloading HAProxy.
     fleet.kill_agent(follower);
     fs::remove_file(file_on(&fleet, follower)).unwrap();
-    let three = make(&fleet, "three", "three.example.com", "ec:prime256v1");
-    let files = ["cert.pem", "key.pem", "chain.pem"].map(|name| three.file(name));
+    let third = make(&fleet, "three", "three.example.com", "ec:prime256v1");
+    let files = ["cert.pem", "key.pem", "chain.pem"].map(|name| third.file(name));
     put(&fleet, fleet.leader(), &files);
     fleet.node(follower).start_agent();
     wait_shown(&fleet, "three.example.com");
@@ -120,15 +121,15 @@ fn a_certificate_is_rotated_on_every_node_without_a_reload() {
 
 #[test]
 #[ignore = "needs root"]
-fn certificates_that_are_put_at_the_same_time_are_all_kept() {
+fn concurrent_uploads_are_all_stored() {
     let fleet = &Fleet::builder().start();
-    let one = make(fleet, "one", "one.example.com", "ec:prime256v1");
-    let files = ["cert.pem", "chain.pem", "key.pem"].map(|name| one.file(name));
+    let certificate = make(fleet, "one", "one.example.com", "ec:prime256v1");
+    let files = ["cert.pem", "chain.pem", "key.pem"].map(|name| certificate.file(name));
     let put = &|number: usize| {
         let name = format!("www{number}.pem");
         let [cert, chain, key] = files.each_ref().map(String::as_str);
-        let words = ["certificate", "put", &name, cert, chain, key];
-        fleet.client_of(1 + number % 3).run(&words).expect_code(0);
+        let args = ["certificate", "put", &name, cert, chain, key];
+        fleet.client_of(1 + number % 3).run(&args).expect_code(0);
     };
     std::thread::scope(|scope| {
         for number in 0..12 {
@@ -145,24 +146,24 @@ fn certificates_that_are_put_at_the_same_time_are_all_kept() {
 
 #[test]
 #[ignore = "needs root"]
-fn files_on_the_nodes_go_on_working() {
+fn local_certificate_files_keep_working() {
     let fleet = Fleet::builder().start();
-    let own = make(&fleet, "own", "file.example.com", "ec:prime256v1");
+    let local = make(&fleet, "own", "file.example.com", "ec:prime256v1");
     for number in fleet.numbers() {
         let home = &fleet.node(number).settings().home;
-        fs::write(home.join("certificates/www.pem"), own.pem()).unwrap();
+        fs::write(home.join("certificates/www.pem"), local.pem()).unwrap();
     }
     fleet.apply_everywhere(1, &spec(&fleet, "first", "www.pem"));
     wait_shown(&fleet, "file.example.com");
 
-    // The fleet's takes its place, and leaves it again.
-    let one = make(&fleet, "one", "one.example.com", "ec:prime256v1");
-    let files = ["cert.pem", "chain.pem", "key.pem"].map(|name| one.file(name));
+    // An uploaded certificate takes precedence over the local file until it is removed.
+    let uploaded = make(&fleet, "one", "one.example.com", "ec:prime256v1");
+    let files = ["cert.pem", "chain.pem", "key.pem"].map(|name| uploaded.file(name));
     put(&fleet, 2, &files);
     wait_shown(&fleet, "one.example.com");
     let client = fleet.client();
-    let refused = client.run(&["certificate", "remove", "www.pem"]);
-    refused.expect_refusal(3, &["web", "--force"]);
+    let rejected = client.run(&["certificate", "remove", "www.pem"]);
+    rejected.expect_refusal(3, &["web", "--force"]);
     let removed = client.run(&["certificate", "remove", "www.pem", "--force"]);
     removed.expect_code(0);
     wait_shown(&fleet, "file.example.com");
@@ -179,31 +180,31 @@ fn files_on_the_nodes_go_on_working() {
 
 #[test]
 #[ignore = "needs root"]
-fn what_does_not_belong_together_is_refused_and_no_key_is_ever_shown() {
+fn invalid_uploads_are_rejected_and_keys_are_never_printed() {
     let fleet = Fleet::builder().nodes(1).start();
     let client = fleet.client();
-    let one = make(&fleet, "one", "one.example.com", "ec:prime256v1");
+    let certificate = make(&fleet, "one", "one.example.com", "ec:prime256v1");
     let other = make(&fleet, "other", "other.example.com", "rsa:2048");
     let (cert, chain, key) = (
-        one.file("cert.pem"),
-        one.file("chain.pem"),
-        one.file("key.pem"),
+        certificate.file("cert.pem"),
+        certificate.file("chain.pem"),
+        certificate.file("key.pem"),
     );
     let run = |files: &[&str]| client.run(&[&["certificate", "put", "www.pem"], files].concat());
     let mismatch = run(&[&cert, &other.file("key.pem")]);
     mismatch.expect_refusal(2, &["belongs to none", "CN=one.example.com"]);
-    let stranger = run(&[&cert, &key, &other.file("chain.pem")]);
-    stranger.expect_refusal(2, &["not of the certificate's chain"]);
+    let wrong_chain = run(&[&cert, &key, &other.file("chain.pem")]);
+    wrong_chain.expect_refusal(2, &["not of the certificate's chain"]);
     let missing = run(&[&cert, &chain]);
     missing.expect_refusal(2, &["no private key"]);
-    let unnamed = client.run(&["certificate", "put", "a/b", &cert, &key]);
-    unnamed.expect_refusal(2, &["not a name of a certificate"]);
-    let expired = one.expired();
-    let late = run(&[&expired, &chain, &key]).expect_code(2);
-    late.expect_complaint(&["expired at", "--allow-expired"]);
+    let invalid_name = client.run(&["certificate", "put", "a/b", &cert, &key]);
+    invalid_name.expect_refusal(2, &["not a name of a certificate"]);
+    let expired = certificate.expired();
+    let expired_upload = run(&[&expired, &chain, &key]).expect_code(2);
+    expired_upload.expect_complaint(&["expired at", "--allow-expired"]);
     assert!(list(&fleet, 1).is_empty());
-    let late = run(&[&expired, &chain, &key, "--allow-expired"]);
-    late.expect_code(0);
+    let expired_upload = run(&[&expired, &chain, &key, "--allow-expired"]);
+    expired_upload.expect_code(0);
 
     fleet.authority().person("eve", "viewer");
     let viewer = fleet.client_as("eve", &[1]);
@@ -213,7 +214,7 @@ fn what_does_not_belong_together_is_refused_and_no_key_is_ever_shown() {
     let unchained = run(&[&cert, &key]).expect_code(0);
     unchained.expect_complaint(&["warning", "no chain"]);
     put(&fleet, 1, &[chain, cert, key.clone()]);
-    let shown = [
+    let outputs = [
         viewer.run(&["certificate", "show", "www.pem"]),
         viewer.run(&["certificate", "show", "www.pem", "--output", "json"]),
         viewer.run(&["certificate", "list", "--output", "yaml"]),
@@ -223,11 +224,11 @@ fn what_does_not_belong_together_is_refused_and_no_key_is_ever_shown() {
     ];
     let secret = fs::read_to_string(key).unwrap();
     let secret = secret.lines().nth(1).unwrap();
-    for finished in shown {
+    for finished in outputs {
         let finished = finished.expect_code(0);
-        let words = format!("{}{}", finished.stdout, finished.stderr);
+        let text = format!("{}{}", finished.stdout, finished.stderr);
         assert!(
-            !words.contains(secret) && !words.contains("PRIVATE"),
+            !text.contains(secret) && !text.contains("PRIVATE"),
             "{finished}"
         );
     }

@@ -1,4 +1,4 @@
-//! Certificates that a fleet gets from a real issuer by itself.
+//! Automatic certificates from a real ACME CA (Pebble).
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -14,7 +14,8 @@ use hafleet_tests::{Fleet, is_long, wait_for, wait_until};
 
 const TLS_PORT: u16 = 8443;
 
-/// A spec whose frontend listens where issuers ask, and by TLS with a certificate for the addresses of all nodes.
+/// Returns a spec that listens on port 80 for HTTP-01 challenges, and serves TLS with a certificate for all node
+/// addresses.
 fn spec(fleet: &Fleet, pebble: &Pebble) -> String {
     let binds = format!(
         "    binds:\n      - {{address: node, port: 80}}\n      - {{address: node, port: {TLS_PORT}, tls: {{certificates: [shop]}}}}\n"
@@ -33,29 +34,29 @@ fn spec(fleet: &Fleet, pebble: &Pebble) -> String {
 }
 
 fn list(fleet: &Fleet) -> v1::ListCertificatesResponse {
-    let words = ["certificate", "list", "--output", "json"];
-    fleet.client().run(&words).expect_code(0).json()
+    let args = ["certificate", "list", "--output", "json"];
+    fleet.client().run(&args).expect_code(0).json()
 }
 
-/// Waits until all nodes show one certificate from the issuer, which is not `before`, and returns it.
-fn wait_issued(fleet: &Fleet, before: &str) -> String {
+/// Waits until all nodes present the same certificate from the ACME CA, other than `previous`, and returns it.
+fn wait_issued(fleet: &Fleet, previous: &str) -> String {
     wait_for("all nodes present the new certificate", PATIENCE, || {
-        let shown = fleet.numbers().into_iter().map(|number| {
+        let presented = fleet.numbers().into_iter().map(|number| {
             let address: SocketAddr = (fleet.node(number).address(), TLS_PORT).into();
             pem_issued(&fleet.client(), fleet.outside(), address, "Pebble")
         });
-        let shown: Option<Vec<_>> = shown.collect();
-        let shown = shown.filter(|shown| shown.iter().all(|one| *one == shown[0]));
-        let new = shown.and_then(|shown| shown.into_iter().find(|one| one != before));
+        let presented: Option<Vec<_>> = presented.collect();
+        let presented = presented.filter(|presented| presented.iter().all(|pem| *pem == presented[0]));
+        let new = presented.and_then(|presented| presented.into_iter().find(|pem| pem != previous));
         new.ok_or_else(|| format!("{:?}", list(fleet)))
     })
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_certificate_comes_by_itself_though_a_leader_dies_and_is_renewed_without_a_reload() {
+fn order_survives_leader_failure_and_renewal_needs_no_reload() {
     let fleet = Fleet::builder().start();
-    // It takes its time to ask, so that a leader can be killed meanwhile.
+    // Delay validation, so that the leader can be killed during the order.
     let pebble = Pebble::start(
         fleet.outside(),
         fleet.outside_address(),
@@ -89,19 +90,19 @@ fn a_certificate_comes_by_itself_though_a_leader_dies_and_is_renewed_without_a_r
     assert_no_key_is_told(&fleet);
 }
 
-/// Looks for the keys of the certificates that HAProxies serve, in all that agents log and answer.
+/// Asserts that no private key on the nodes appears in agent logs or command output.
 fn assert_no_key_is_told(fleet: &Fleet) {
-    let key = |number: usize| {
+    let key_lines = |number: usize| {
         let home = &fleet.node(number).settings().home;
-        let mut find = Command::new("grep");
-        find.args(["-rhA1", "BEGIN .*PRIVATE KEY"]).arg(home);
-        let found = fleet.outside().output(&mut find);
-        let lines = found
+        let mut grep = Command::new("grep");
+        grep.args(["-rhA1", "BEGIN .*PRIVATE KEY"]).arg(home);
+        let matches = fleet.outside().output(&mut grep);
+        let lines = matches
             .lines()
             .filter(|line| !line.contains("---") && *line != "--");
         lines.map(str::to_owned).collect::<Vec<_>>()
     };
-    let keys: Vec<_> = fleet.numbers().into_iter().flat_map(key).collect();
+    let keys: Vec<_> = fleet.numbers().into_iter().flat_map(key_lines).collect();
     assert!(keys.len() >= 3, "each node should have the certificate's key: {keys:?}");
     let logs = fleet.numbers().into_iter();
     let logs = logs.map(|number| fleet.node(number).log_tail(usize::MAX));
@@ -111,34 +112,34 @@ fn assert_no_key_is_told(fleet: &Fleet) {
         &["certificate", "issuer", "list"],
         &["audit"],
     ];
-    let answers = commands.map(|words| {
-        let words = [words, &["--output", "json"]].concat();
-        fleet.client().run(&words).expect_code(0).stdout
+    let outputs = commands.map(|args| {
+        let args = [args, &["--output", "json"]].concat();
+        fleet.client().run(&args).expect_code(0).stdout
     });
-    for text in logs.chain(answers) {
-        assert!(!keys.iter().any(|key| text.contains(key)), "{text}");
+    for text in logs.chain(outputs) {
+        assert!(!keys.iter().any(|key_lines| text.contains(key_lines)), "{text}");
     }
 }
 
 #[test]
 #[ignore = "needs root"]
-fn after_a_break_in_all_keys_are_others_and_what_there_was_is_revoked() {
+fn compromise_recovery_rotates_keys_and_revokes_old_certificates() {
     let fleet = Fleet::builder().start();
     let outside = fleet.outside_address();
     let pebble = Pebble::start(fleet.outside(), outside, fleet.scratch(), &[]);
-    let own = Certificate::make(
+    let manual = Certificate::make(
         fleet.scratch().directory("own"),
         "own.example",
         "ec:prime256v1",
     );
     let put = |name: &str| {
-        let files = ["cert.pem", "chain.pem", "key.pem"].map(|file| own.file(file));
-        let words = ["certificate", "put", name, &files[0], &files[1], &files[2]];
-        fleet.client().run(&words)
+        let files = ["cert.pem", "chain.pem", "key.pem"].map(|file| manual.file(file));
+        let args = ["certificate", "put", name, &files[0], &files[1], &files[2]];
+        fleet.client().run(&args)
     };
     put("shop").expect_code(0);
     put("own").expect_code(0);
-    // What a person has put is shown until the first own one is there.
+    // The uploaded certificate is served until the first ACME certificate is issued.
     let first = {
         fleet.apply_everywhere(1, &spec(&fleet, &pebble));
         wait_issued(&fleet, "")
@@ -146,9 +147,9 @@ fn after_a_break_in_all_keys_are_others_and_what_there_was_is_revoked() {
     put("shop").expect_refusal(2, &["renews shop by itself"]);
 
     let issuers = || {
-        let words = ["certificate", "issuer", "list", "--output", "json"];
+        let args = ["certificate", "issuer", "list", "--output", "json"];
         let listed: v1::ListCertificateIssuersResponse =
-            fleet.client().run(&words).expect_code(0).json();
+            fleet.client().run(&args).expect_code(0).json();
         (listed.thumbprint, listed.issuers)
     };
     let (thumbprint, before) = issuers();
@@ -169,20 +170,20 @@ fn after_a_break_in_all_keys_are_others_and_what_there_was_is_revoked() {
     );
     wait_issued(&fleet, &first);
     wait_for("key rollover and revocation complete", PATIENCE, || {
-        let (now, after) = issuers();
+        let (new_thumbprint, after) = issuers();
         let listed = list(&fleet);
-        let is_done = now != thumbprint && after == before && listed.orders[0].unrevoked.is_empty();
+        let is_done = new_thumbprint != thumbprint && after == before && listed.orders[0].unrevoked.is_empty();
         is_done
             .then_some(())
             .ok_or_else(|| format!("{after:?}, {listed:?}"))
     });
-    let asked = ["/revoke-cert", "/rollover-account-key"].map(|path| pebble.count(path));
-    assert!(asked.iter().all(|count| *count > 0), "{asked:?}");
+    let request_counts = ["/revoke-cert", "/rollover-account-key"].map(|path| pebble.count(path));
+    assert!(request_counts.iter().all(|count| *count > 0), "{request_counts:?}");
 }
 
 #[test]
 #[ignore = "needs root"]
-fn no_issuer_is_asked_in_vain_and_the_next_is_when_one_refuses() {
+fn preflight_prevents_futile_orders_and_next_ca_is_used_on_failure() {
     let mut fleet = Fleet::builder().prepare();
     let outside = fleet.outside_address();
     let knot = fleet.outside().run(|| Knot::start_for_machines(outside));
@@ -194,12 +195,12 @@ fn no_issuer_is_asked_in_vain_and_the_next_is_when_one_refuses() {
             "mount --bind {} /etc/resolv.conf && exec \"$0\" \"$@\"",
             resolvers.display()
         );
-        let words = ["unshare", "-m", "sh", "-c", &script];
-        fleet.node_mut(number).settings_mut().launcher = words.map(str::to_owned).into();
+        let args = ["unshare", "-m", "sh", "-c", &script];
+        fleet.node_mut(number).settings_mut().launcher = args.map(str::to_owned).into();
         fleet.node(number).start_agent();
     }
     fleet.wait_formed();
-    let refusing = Refusing::start(fleet.outside(), outside);
+    let rejecting_ca = Refusing::start(fleet.outside(), outside);
     let pebble = Pebble::start_asking(
         knot.address(),
         fleet.outside(),
@@ -212,8 +213,8 @@ fn no_issuer_is_asked_in_vain_and_the_next_is_when_one_refuses() {
 
     let limited = format!(
         "{{name: limited, directory: '{}', staging: '{}', ca: refusing.pem}}",
-        refusing.directory("limited"),
-        refusing.directory("staging")
+        rejecting_ca.directory("limited"),
+        rejecting_ca.directory("staging")
     );
     let spec = |issuers: &[&str]| {
         let (binds, port) = ("    binds:\n", "      - {address: node, port: 80}\n");
@@ -223,25 +224,25 @@ fn no_issuer_is_asked_in_vain_and_the_next_is_when_one_refuses() {
                 .spec("first")
                 .replacen(binds, &format!("{binds}{port}"), 1),
             pebble.file(),
-            refusing.authority(),
+            rejecting_ca.authority(),
             issuers.join(", ")
         )
     };
-    let wait_told = |words: &str| {
+    let wait_for_problem = |message: &str| {
         wait_for("the order reports its problem", PATIENCE, || {
             let problem = list(&fleet)
                 .orders
                 .first()
                 .map(|order| order.problem.clone());
             let problem = problem.unwrap_or_default();
-            problem.contains(words).then_some(()).ok_or(problem)
+            problem.contains(message).then_some(()).ok_or(problem)
         });
     };
     let renew = || {
-        let words = ["certificate", "renew", "www.example.com"];
-        fleet.client().run(&words).expect_code(0);
+        let args = ["certificate", "renew", "www.example.com"];
+        fleet.client().run(&args).expect_code(0);
     };
-    let orders = || ["limited", "staging"].map(|kind| refusing.orders(kind));
+    let orders = || ["limited", "staging"].map(|kind| rejecting_ca.orders(kind));
 
     let file = fleet.scratch().file("spec.yaml", &spec(&[&limited]));
     let planned = fleet.client().run(&["plan", file.to_str().unwrap()]).stdout;
@@ -250,7 +251,7 @@ fn no_issuer_is_asked_in_vain_and_the_next_is_when_one_refuses() {
         "{planned}"
     );
     fleet.apply_everywhere(1, &spec(&[&limited]));
-    wait_told("no HAProxy of this fleet");
+    wait_for_problem("no HAProxy of this fleet");
 
     let addresses = fleet.numbers().into_iter();
     let addresses = addresses.map(|number| format!("A {}", fleet.node(number).address()));
@@ -261,12 +262,12 @@ fn no_issuer_is_asked_in_vain_and_the_next_is_when_one_refuses() {
     );
     knot.set("@", &["CAA 0 issue \"other.test\""]);
     renew();
-    wait_told("the CAA records of example.com do not let this issuer");
+    wait_for_problem("the CAA records of example.com do not let this issuer");
     assert_eq!(orders(), [0, 0], "no order should have been placed yet");
 
     knot.set("@", &[&format!("CAA 0 issue \"{IDENTITY}\"")]);
     renew();
-    wait_told(LIMITED);
+    wait_for_problem(LIMITED);
     assert_eq!(orders(), [1, 0]);
     renew();
     wait_for("staging is tried after a failure", PATIENCE, || {
@@ -280,11 +281,11 @@ fn no_issuer_is_asked_in_vain_and_the_next_is_when_one_refuses() {
     fleet.apply(1, &spec(&[&limited, &pebble.issuer()]));
     wait_for("the next ACME CA issues the certificate", PATIENCE, || {
         let listed = list(&fleet);
-        let made = listed
+        let certificate_info = listed
             .certificates
             .first()
             .and_then(|info| info.certificate.as_ref());
-        let issuer = made.map_or("", |certificate| certificate.issuer.as_str());
+        let issuer = certificate_info.map_or("", |certificate| certificate.issuer.as_str());
         issuer
             .contains("Pebble")
             .then_some(())
@@ -293,22 +294,22 @@ fn no_issuer_is_asked_in_vain_and_the_next_is_when_one_refuses() {
     assert_eq!(orders(), [1, 1], "the rate-limited CA must get no further orders");
 }
 
-/// When a leader is killed.
+/// The stage of an order at which the leader is killed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
-    /// It has begun an order.
+    /// The leader has placed the order.
     Ordered,
-    /// The proofs stand in DNS.
+    /// The DNS-01 challenge records are published.
     Proved,
-    /// The issuer has made the certificate.
+    /// The ACME CA has issued the certificate.
     Made,
-    /// All nodes have it, and what it replaces is to be revoked.
+    /// The certificate is stored, and its predecessor still has to be revoked.
     Stored,
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_leader_that_dies_costs_one_certificate_at_most_and_leaves_nothing_in_dns() {
+fn leader_failure_wastes_at_most_one_certificate_and_leaves_no_txt_records() {
     let mut fleet = Fleet::builder().prepare();
     let outside = fleet.outside_address();
     let knot = fleet.outside().run(|| Knot::start_at(outside, [].into()));
@@ -319,15 +320,15 @@ fn a_leader_that_dies_costs_one_certificate_at_most_and_leaves_nothing_in_dns() 
         fleet.node(number).start_agent();
     }
     fleet.wait_formed();
-    // So long the proof stands in DNS.
-    let slowly = [("PEBBLE_VA_NOSLEEP", "0"), ("PEBBLE_VA_SLEEPTIME", "3")];
-    let never_again = ("PEBBLE_AUTHZREUSE", "0");
+    // Delay validation, so that the challenge records stay in DNS for a while.
+    let slow_validation = [("PEBBLE_VA_NOSLEEP", "0"), ("PEBBLE_VA_SLEEPTIME", "3")];
+    let no_authz_reuse = ("PEBBLE_AUTHZREUSE", "0");
     let pebble = Pebble::start_asking(
         knot.address(),
         fleet.outside(),
         outside,
         fleet.scratch(),
-        &[slowly[0], slowly[1], never_again],
+        &[slow_validation[0], slow_validation[1], no_authz_reuse],
     );
     let provider = format!(
         "{{rfc2136: {{server: \"{}\", key: fleet}}}}",
@@ -339,70 +340,70 @@ fn a_leader_that_dies_costs_one_certificate_at_most_and_leaves_nothing_in_dns() 
         pebble.file(),
         pebble.issuer()
     );
-    let steps: &[Step] = match is_long() {
+    let stages: &[Step] = match is_long() {
         true => &[Step::Proved, Step::Ordered, Step::Made, Step::Stored],
         false => &[Step::Proved],
     };
-    let (mut before, mut made) = (String::new(), 0);
-    for step in steps {
+    let (mut previous_sha256, mut issued_before) = (String::new(), 0);
+    for stage in stages {
         let leader = fleet.leader();
-        let logged = |words: &str| {
+        let count_logged = |message: &str| {
             let log = fleet.node(leader).log_tail(usize::MAX);
-            log.matches(words).count()
+            log.matches(message).count()
         };
-        let said = [
+        let messages = [
             "a certificate is ordered",
             "the fleet has a new certificate",
         ];
-        let [ordered, stored] = said.map(logged);
-        match before.is_empty() {
+        let [ordered, stored] = messages.map(count_logged);
+        match previous_sha256.is_empty() {
             true => drop(fleet.apply(1, &spec)),
             false => {
                 let renew = ["certificate", "renew", "shop", "--revoke"];
                 fleet.client().run(&renew).expect_code(0);
             }
         }
-        wait_until("the order reaches the stage", PATIENCE, || match step {
-            Step::Ordered => logged(said[0]) > ordered,
+        wait_until("the order reaches the stage", PATIENCE, || match stage {
+            Step::Ordered => count_logged(messages[0]) > ordered,
             Step::Proved => !knot.texts().is_empty(),
-            Step::Made => pebble.count("Issued certificate") > made,
-            Step::Stored => logged(said[1]) > stored,
+            Step::Made => pebble.count("Issued certificate") > issued_before,
+            Step::Stored => count_logged(messages[1]) > stored,
         });
         fleet.kill_agent(leader);
-        if *step == Step::Proved {
+        if *stage == Step::Proved {
             assert!(!knot.texts().is_empty(), "the leader should have died before removing the records");
         }
-        before = wait_for("the next leader completes the order", PATIENCE, || {
+        previous_sha256 = wait_for("the next leader completes the order", PATIENCE, || {
             let client = fleet.client_of(leader % 3 + 1);
-            let words = ["certificate", "list", "--output", "json"];
-            let listed = client.run(&words);
+            let args = ["certificate", "list", "--output", "json"];
+            let listed = client.run(&args);
             if listed.code != Some(0) {
                 return Err(listed.to_string());
             }
             let listed: v1::ListCertificatesResponse = listed.json();
-            let shown = listed.certificates.first();
-            let shown = shown.and_then(|info| info.certificate.as_ref());
-            let sha256 = shown.map_or_else(String::new, |shown| shown.sha256.clone());
+            let certificate = listed.certificates.first();
+            let certificate = certificate.and_then(|info| info.certificate.as_ref());
+            let sha256 = certificate.map_or_else(String::new, |certificate| certificate.sha256.clone());
             let is_revoked = listed
                 .orders
                 .first()
                 .is_some_and(|order| order.unrevoked.is_empty());
-            let texts = knot.texts();
-            match ![String::new(), before.clone()].contains(&sha256)
+            let txt_records = knot.texts();
+            match ![String::new(), previous_sha256.clone()].contains(&sha256)
                 && is_revoked
-                && texts.is_empty()
+                && txt_records.is_empty()
             {
                 true => Ok(sha256),
-                false => Err(format!("{texts:?}, {listed:?}")),
+                false => Err(format!("{txt_records:?}, {listed:?}")),
             }
         });
-        let now = pebble.count("Issued certificate");
+        let issued = pebble.count("Issued certificate");
         assert!(
-            now - made <= 2,
-            "{step:?}: {} certificates were issued",
-            now - made
+            issued - issued_before <= 2,
+            "{stage:?}: {} certificates were issued",
+            issued - issued_before
         );
-        made = now;
+        issued_before = issued;
         fleet.node(leader).start_agent();
         fleet.wait_formed();
     }

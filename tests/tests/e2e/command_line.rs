@@ -1,4 +1,4 @@
-//! The command line by itself: help, completions, the manual, usage, exit statuses, and commands without a fleet.
+//! The CLI without a fleet: help, completions, man pages, usage errors, exit statuses and offline commands.
 
 use std::fs;
 
@@ -19,12 +19,12 @@ fn run(arguments: &[&str]) -> Finished {
     here(&Scratch::new()).run(arguments)
 }
 
-fn path_of(scratch: &Scratch, ending: &str, text: &str) -> String {
-    scratch.file(ending, text).display().to_string()
+fn path_of(scratch: &Scratch, suffix: &str, text: &str) -> String {
+    scratch.file(suffix, text).display().to_string()
 }
 
 #[test]
-fn help_names_every_command_and_the_exit_statuses() {
+fn help_lists_commands_and_exit_statuses() {
     let help = run(&["--help"]).expect_code(0);
     let commands = [
         "agent",
@@ -63,7 +63,7 @@ fn help_names_every_command_and_the_exit_statuses() {
 }
 
 #[test]
-fn completions_and_the_manual_are_generated() {
+fn completions_and_man_pages_are_generated() {
     for shell in ["bash", "zsh", "fish"] {
         let completions = run(&["completions", shell]).expect_code(0);
         assert!(completions.stdout.contains("rollback"), "{completions}");
@@ -80,21 +80,21 @@ fn completions_and_the_manual_are_generated() {
 }
 
 #[test]
-fn wrong_usage_is_2_and_says_what_is_right() {
+fn usage_errors_exit_with_2_and_give_a_hint() {
     run(&[]).expect_code(2);
     run(&["aply", "x"]).expect_refusal(2, &["apply"]);
     run(&["status", "--outputt", "json"]).expect_refusal(2, &["--output"]);
     run(&["status", "--output", "xml"]).expect_refusal(2, &["table", "json", "yaml"]);
     run(&["status"]).expect_refusal(2, &["--endpoint", "HAFLEET_ENDPOINT"]);
     run(&["status", "--endpoint", "127.0.0.1:1"]).expect_refusal(2, &["--identity"]);
-    let nowhere = [
+    let missing_identity = [
         "status",
         "--endpoint",
         "127.0.0.1:1",
         "--identity",
         "/nowhere/me",
     ];
-    run(&nowhere).expect_refusal(2, &["/nowhere/me", "pki issue"]);
+    run(&missing_identity).expect_refusal(2, &["/nowhere/me", "pki issue"]);
     run(&["apply", "/nowhere/spec.yaml"]).expect_refusal(2, &["/nowhere/spec.yaml"]);
     run(&["apply", "x", "--wait", "30sec"]).expect_refusal(2, &["30sec"]);
     run(&["apply", "x", "--expect", "seven"]).expect_refusal(2, &["seven", "TERM.SEQUENCE"]);
@@ -102,7 +102,7 @@ fn wrong_usage_is_2_and_says_what_is_right() {
 }
 
 #[test]
-fn an_endpoint_that_nobody_serves_is_4() {
+fn unreachable_endpoint_exits_with_4() {
     let scratch = Scratch::new();
     let client = here(&scratch);
     let authority = scratch.directory("pki").display().to_string();
@@ -115,14 +115,14 @@ fn an_endpoint_that_nobody_serves_is_4() {
         .run(&[&["pki", "issue", "--authority", &authority][..], &ada].concat())
         .expect_code(0);
 
-    // tcpmux (RFC 1078), which nobody has served for decades.
+    // Port 1 is tcpmux (RFC 1078), which has been obsolete for decades.
     let endpoint = "127.0.0.1:1";
     let arguments = ["status", "--endpoint", endpoint, "--identity", &identity];
     client.run(&arguments).expect_refusal(4, &[endpoint]);
 }
 
 #[test]
-fn certificates_show_whom_they_name() {
+fn pki_commands_issue_and_show_certificates() {
     let scratch = Scratch::new();
     let client = here(&scratch);
     let path = |name: &str| scratch.path().join(name).display().to_string();
@@ -203,14 +203,14 @@ fn specs_are_checked_and_rendered_without_a_fleet() {
         schema["$schema"],
         "https://json-schema.org/draft/2020-12/schema"
     );
-    let all = client.run(&["spec", "examples"]).expect_code(0);
-    assert_eq!(all.stdout.matches("\nversion: 1\n").count(), 12);
-    let one = client.run(&["spec", "examples", "shop"]).expect_code(0);
-    let file = path_of(&scratch, "shop.yaml", &one.stdout);
+    let examples = client.run(&["spec", "examples"]).expect_code(0);
+    assert_eq!(examples.stdout.matches("\nversion: 1\n").count(), 12);
+    let example = client.run(&["spec", "examples", "shop"]).expect_code(0);
+    let file = path_of(&scratch, "shop.yaml", &example.stdout);
     client.run(&["render", &file]).expect_code(0);
     client.run(&["spec", "examples", "shops"]).expect_code(2);
 
-    let faults = [
+    let invalid_specs = [
         (
             good.replace("port: 8080", "port: 80800"),
             &["bad.yaml:5:", "frontends[0].binds[0].port", "80800"][..],
@@ -234,16 +234,16 @@ fn specs_are_checked_and_rendered_without_a_fleet() {
         ("version: 1\nfrontends: [".to_owned(), &["bad.yaml:2"]),
         (String::new(), &["bad.yaml:"]),
     ];
-    for (text, words) in faults {
+    for (text, expected) in invalid_specs {
         let file = path_of(&scratch, "bad.yaml", &text);
         client
             .run(&["spec", "check", &file])
-            .expect_refusal(2, words);
+            .expect_refusal(2, expected);
     }
 }
 
 #[test]
-fn a_haproxy_cfg_becomes_a_spec_whoever_saved_it() {
+fn import_accepts_utf16_and_crlf() {
     let scratch = Scratch::new();
     let dir = scratch.directory("conf");
     let first = "defaults\r\n  mode http\r\n  timeout client 5s\r\n  timeout connect 5s\r\n  timeout server 5s\r\n";
@@ -274,14 +274,14 @@ fn a_haproxy_cfg_becomes_a_spec_whoever_saved_it() {
 }
 
 #[test]
-fn an_import_brings_the_files_that_a_haproxy_cfg_names() {
+fn import_includes_referenced_files() {
     let scratch = Scratch::new();
     let dir = scratch.directory("conf");
     fs::create_dir(dir.join("lists")).unwrap();
-    let long: String = (0..200).map(|number| format!("/{number} app\n")).collect();
+    let large_map: String = (0..200).map(|number| format!("/{number} app\n")).collect();
     let key = "-----BEGIN PRIVATE KEY-----\n-----END PRIVATE KEY-----\n";
     let files = [
-        ("paths.map", long.as_str()),
+        ("paths.map", large_map.as_str()),
         ("lists/blocked", "192.0.2.1\n"),
         ("blocked", "192.0.2.2\n"),
         ("key.pem", key),
@@ -296,9 +296,9 @@ fn an_import_brings_the_files_that_a_haproxy_cfg_names() {
     let path = dir.join("haproxy.cfg").display().to_string();
 
     let client = here(&scratch);
-    let import = |more: &[&str]| {
-        let words = [&["spec", "import", &path, "-o", "json"][..], more].concat();
-        let imported = client.run(&words).expect_code(0);
+    let import = |extra_args: &[&str]| {
+        let args = [&["spec", "import", &path, "-o", "json"][..], extra_args].concat();
+        let imported = client.run(&args).expect_code(0);
         let spec: serde_json::Value = serde_json::from_str(&imported.stdout).unwrap();
         (spec, imported)
     };
@@ -313,21 +313,21 @@ fn an_import_brings_the_files_that_a_haproxy_cfg_names() {
     assert_eq!(files["blocked.lst"], "192.0.2.1\n");
     assert_eq!(files["blocked-conf.lst"], "192.0.2.2\n");
     let from = files["paths.map"]["from"].as_str().unwrap();
-    assert_eq!(fs::read_to_string(from).unwrap(), long);
+    assert_eq!(fs::read_to_string(from).unwrap(), large_map);
     let raw = spec["frontends"][0]["raw"].to_string();
-    for words in [
+    for expected in [
         "-f blocked.lst -f blocked-conf.lst",
         "map(paths.map,site)",
         "-f key.pem",
     ] {
-        assert!(raw.contains(words), "{raw}");
+        assert!(raw.contains(expected), "{raw}");
     }
     let (spec, _) = import(&["--leave-files"]);
     assert!(spec.get("files").is_none() && spec.to_string().contains("lists/blocked"));
 }
 
 #[test]
-fn colours_are_for_terminals_that_want_them() {
+fn no_colour_in_pipes_or_with_no_color() {
     let scratch = Scratch::new();
     let file = path_of(&scratch, "bad.yaml", "version: 9\n");
     let client = here(&scratch);
@@ -350,7 +350,7 @@ fn colours_are_for_terminals_that_want_them() {
 }
 
 #[test]
-fn an_agents_file_is_checked_without_starting() {
+fn agent_check_validates_the_config_without_starting() {
     let scratch = Scratch::new();
     let client = here(&scratch);
     let check = |text: &str| {

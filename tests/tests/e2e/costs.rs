@@ -1,4 +1,4 @@
-//! What viewers ask costs what it may: the agent goes on with its work, and so do others.
+//! Limits on expensive requests from viewers, which must not stall the agent or other callers.
 
 use std::fs;
 use std::path::Path;
@@ -8,7 +8,8 @@ use hafleet_api::v1::node_status::Liveness;
 use hafleet_tests::fleet::PATIENCE;
 use hafleet_tests::{Finished, Fleet, wait_until};
 
-/// Eight loops in each other over thirteen numbers: 239 bytes had an agent hang for 8 s, with a loop less.
+/// Returns a query with eight nested loops over 13 numbers. Without limits, seven such loops (239 bytes) blocked an
+/// agent for 8 s.
 fn nested() -> String {
     let loops: String = ('a'..='h')
         .map(|name| format!("[0,1,2,3,4,5,6,7,8,9,10,11,12].all({name},"))
@@ -16,14 +17,14 @@ fn nested() -> String {
     format!("{loops}true{}", ")".repeat(8))
 }
 
-/// One list that is twice as large after each step.
+/// Returns a query whose result doubles in size at each of 60 steps.
 fn doubled() -> String {
     format!("[0]{}", ".map(a,[a,a])".repeat(60))
 }
 
 #[test]
 #[ignore = "needs root"]
-fn questions_without_end_hold_up_neither_peers_nor_writes() {
+fn runaway_queries_block_neither_gossip_nor_writes() {
     let (fleet, _) = Fleet::serving();
     let (leader, follower) = (fleet.leader(), fleet.follower());
     let term = || {
@@ -35,39 +36,39 @@ fn questions_without_end_hold_up_neither_peers_nor_writes() {
     for viewer in viewers {
         fleet.authority().person(viewer, "viewer");
     }
-    let questions = [nested(), doubled()];
-    let asked = viewers.into_iter().flat_map(|viewer| {
-        let questions = questions.iter();
-        questions.map(move |question| (viewer, question.as_str()))
+    let queries = [nested(), doubled()];
+    let requests = viewers.into_iter().flat_map(|viewer| {
+        let queries = queries.iter();
+        queries.map(move |query| (viewer, query.as_str()))
     });
     let fleet = &fleet;
     thread::scope(|scope| {
-        let ask = |(viewer, question)| {
+        let spawn_query = |(viewer, query)| {
             let client = fleet.client_as(viewer, &[leader]);
-            scope.spawn(move || client.run(&["query", question]))
+            scope.spawn(move || client.run(&["query", query]))
         };
-        let answers: Vec<_> = asked.map(ask).collect();
+        let handles: Vec<_> = requests.map(spawn_query).collect();
         let revision = fleet.apply(follower, &fleet.spec("meanwhile"));
         wait_until("all queries finish", PATIENCE, || {
             let status = fleet.status_of(follower).expect("the agent responds");
             let id = fleet.node(leader).id();
-            let seen = status.nodes.iter().find(|node| node.id == id);
-            let liveness = seen.map(hafleet_api::v1::NodeStatus::liveness);
+            let leader_status = status.nodes.iter().find(|node| node.id == id);
+            let liveness = leader_status.map(hafleet_api::v1::NodeStatus::liveness);
             assert_eq!(liveness, Some(Liveness::Live), "{status:#?}");
-            answers.iter().all(ScopedJoinHandle::is_finished)
+            handles.iter().all(ScopedJoinHandle::is_finished)
         });
-        for answer in answers {
-            let answer = answer.join().expect("the command finishes");
-            let said = format!("{}{}", answer.stdout, answer.stderr);
-            let is_told = said.contains("was ended") || said.contains("try again");
-            assert!(is_told && answer.code == Some(3), "{answer}");
+        for output in handles {
+            let output = output.join().expect("the command finishes");
+            let text = format!("{}{}", output.stdout, output.stderr);
+            let is_explained = text.contains("was ended") || text.contains("try again");
+            assert!(is_explained && output.code == Some(3), "{output}");
         }
         fleet.wait_converged(&revision);
     });
     assert_eq!(term(), before, "the leader was considered dead");
 }
 
-/// How many HAProxies check a configuration in a node's namespace.
+/// Counts the `haproxy -c` processes in the namespace of node `number`.
 fn checks(fleet: &Fleet, number: usize) -> usize {
     let processes = fleet.node(number).namespace().processes().into_iter();
     let is_check = |pid: u32| {
@@ -80,7 +81,7 @@ fn checks(fleet: &Fleet, number: usize) -> usize {
 
 #[test]
 #[ignore = "needs root"]
-fn checks_of_viewers_take_turns_and_an_administrator_waits_for_none() {
+fn viewer_checks_are_serialized_and_do_not_block_admins() {
     let (fleet, _) = Fleet::serving();
     let number = fleet.leader();
     let servers: String = (0..8_000)
@@ -104,26 +105,26 @@ fn checks_of_viewers_take_turns_and_an_administrator_waits_for_none() {
             let (client, large) = (fleet.client_as(viewer, &[number]), &large);
             scope.spawn(move || client.run(&["spec", "check", large]))
         };
-        let answers: Vec<_> = viewers.into_iter().map(check).collect();
+        let handles: Vec<_> = viewers.into_iter().map(check).collect();
         wait_until("a viewer's check is running", PATIENCE, || {
             checks(fleet, number) > 0
         });
         fleet.apply_everywhere(number, &fleet.spec("meanwhile"));
         wait_until("all checks finish", PATIENCE, || {
             assert!(checks(fleet, number) <= 1, "viewers' checks run concurrently");
-            answers.iter().all(ScopedJoinHandle::is_finished)
+            handles.iter().all(ScopedJoinHandle::is_finished)
         });
-        let is_good = |answer: &Finished| {
-            answer.code == Some(0) || answer.stderr.contains("try again in a moment")
+        let is_acceptable = |output: &Finished| {
+            output.code == Some(0) || output.stderr.contains("try again in a moment")
         };
-        let answers = answers
+        let outputs = handles
             .into_iter()
-            .map(|answer| answer.join().expect("the command finishes"));
-        let answers: Vec<_> = answers.collect();
-        assert!(answers.iter().all(is_good), "{answers:?}");
+            .map(|output| output.join().expect("the command finishes"));
+        let outputs: Vec<_> = outputs.collect();
+        assert!(outputs.iter().all(is_acceptable), "{outputs:?}");
         assert!(
-            answers.iter().any(|answer| answer.code == Some(0)),
-            "{answers:?}"
+            outputs.iter().any(|answer| answer.code == Some(0)),
+            "{outputs:?}"
         );
     });
 }

@@ -1,4 +1,4 @@
-//! People manage a fleet in a browser.
+//! The dashboard, driven through a real browser.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,7 +10,7 @@ use hafleet_tests::{Fleet, wait_until};
 
 #[test]
 #[ignore = "needs root"]
-fn people_find_drain_change_and_roll_back_in_a_browser() {
+fn user_can_search_drain_edit_and_roll_back() {
     let Some(python) = python() else { return };
     let fleet = Fleet::builder().start();
     let _server = fleet.start_servers([8101]);
@@ -27,31 +27,31 @@ fn people_find_drain_change_and_roll_back_in_a_browser() {
 
 #[test]
 #[ignore = "needs root"]
-fn nobody_comes_in_but_by_the_link_and_viewers_have_no_buttons() {
+fn login_requires_the_link_and_viewers_have_no_buttons() {
     let Some(python) = python() else { return };
     let fleet = Fleet::builder().nodes(1).start();
     fleet.apply_everywhere(1, &fleet.spec("first"));
     drive(&fleet, &python, "admit");
 }
 
-/// Has `steps` of `test_dashboard.py` use the pages of `hafleet dashboard`.
-fn drive(fleet: &Fleet, python: &Path, steps: &str) {
-    let mut drive = Command::new(python);
-    drive
+/// Runs `scenario` from `test_dashboard.py` against `hafleet dashboard`.
+fn drive(fleet: &Fleet, python: &Path, scenario: &str) {
+    let mut command = Command::new(python);
+    command
         .arg("-B")
         .arg(repository().join("tests/python/test_dashboard.py"))
-        .arg(steps)
+        .arg(scenario)
         .env("HAFLEET", hafleet())
         .env("HAFLEET_ENDPOINT", fleet.node(1).endpoint())
         .env("ADMIN", fleet.authority().person("boss", "admin"))
         .env("VIEWER", fleet.authority().person("vic", "viewer"))
         .env("TRAFFIC", format!("http://{}/", fleet.node(1).traffic()));
-    fleet.client().finish(drive).expect_code(0);
+    fleet.client().finish(command).expect_code(0);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_team_has_the_pages_of_agents_while_the_leader_dies() {
+fn agent_dashboard_survives_leader_failure() {
     let Some(python) = python() else { return };
     let fleet = Fleet::builder();
     let fleet = fleet.settings(|settings| {
@@ -67,30 +67,30 @@ fn a_team_has_the_pages_of_agents_while_the_leader_dies() {
         1,
         &format!("version: 1\nbackends:\n  - name: app\n    servers: [{{name: good, address: {server}, port: 8101}}]\n"),
     );
-    let (leader, asked) = (fleet.leader(), fleet.follower());
-    // A certificate opens the pages, too, and none does not.
-    let pages = format!("https://{}:7443/fleet", fleet.node(asked).address());
-    let open = |words: &[&str]| {
+    let (leader, follower) = (fleet.leader(), fleet.follower());
+    // A client certificate also grants access. Without one, the page shows how to sign in.
+    let url = format!("https://{}:7443/fleet", fleet.node(follower).address());
+    let fetch = |args: &[&str]| {
         let mut curl = Command::new("curl");
-        curl.args(["-s", "-k"]).args(words).arg(&pages);
+        curl.args(["-s", "-k"]).args(args).arg(&url);
         fleet.outside().output(&mut curl)
     };
     let vic = fleet.authority().person("vic", "viewer");
     let file = |name: &str| vic.join(name).display().to_string();
-    let shown = open(&["--cert", &file("cert.pem"), "--key", &file("key.pem")]);
+    let page = fetch(&["--cert", &file("cert.pem"), "--key", &file("key.pem")]);
     assert!(
-        shown.contains("vic (viewer)") && shown.contains("nodes live"),
-        "{shown}"
+        page.contains("vic (viewer)") && page.contains("nodes live"),
+        "{page}"
     );
-    assert!(open(&[]).contains("hafleet dashboard login"));
-    let watching = fleet.scratch().new_path("watching");
-    let mut drive = Command::new(python);
-    drive
+    assert!(fetch(&[]).contains("hafleet dashboard login"));
+    let ready_marker = fleet.scratch().new_path("watching");
+    let mut command = Command::new(python);
+    command
         .arg("-B")
         .arg(repository().join("tests/python/test_dashboard.py"))
         .arg("team")
         .env("HAFLEET", hafleet())
-        .env("HAFLEET_ENDPOINT", fleet.node(asked).endpoint())
+        .env("HAFLEET_ENDPOINT", fleet.node(follower).endpoint())
         .env(
             "HAFLEET_IDENTITY",
             fleet.authority().person("otto", "operator"),
@@ -98,13 +98,13 @@ fn a_team_has_the_pages_of_agents_while_the_leader_dies() {
         .env("ADMIN", fleet.authority().person("boss", "admin"))
         .env("AUTHORITY", fleet.authority().directory())
         .env("LEADER", format!("n{leader}"))
-        .env("WATCHING", &watching);
+        .env("WATCHING", &ready_marker);
     thread::scope(|scope| {
-        let driven = scope.spawn(|| fleet.client().finish(drive));
+        let browser = scope.spawn(|| fleet.client().finish(command));
         wait_until("the browser has opened the dashboard", 2 * PATIENCE, || {
-            watching.exists() || driven.is_finished()
+            ready_marker.exists() || browser.is_finished()
         });
         fleet.kill_agent(leader);
-        driven.join().expect("the browser test finishes").expect_code(0);
+        browser.join().expect("the browser test finishes").expect_code(0);
     });
 }

@@ -1,4 +1,5 @@
-//! Each node's HAProxy: it outlives its agent, takes reloads without a loss, and keeps what it has when it must.
+//! The data plane: HAProxy outlives its agent, reloads are hitless, and a rejected spec leaves the running
+//! configuration intact.
 
 use std::fs;
 use std::net::TcpListener;
@@ -24,14 +25,15 @@ fn load(fleet: &Fleet, rate: u32) -> Load {
     Load::start(fleet.outside(), Plan { targets, rate })
 }
 
+/// Waits until node `number` reports its HAProxy as up, and returns that status.
 fn reported(fleet: &Fleet, number: usize) -> v1::HaproxyStatus {
     wait_for("the node reports HAProxy as up", PATIENCE, || {
         let status = fleet.status_of(number)?;
-        let own = status
+        let node_status = status
             .nodes
             .into_iter()
             .find(|node| node.id == fleet.node(number).id());
-        let haproxy = own.and_then(|node| node.haproxy).unwrap_or_default();
+        let haproxy = node_status.and_then(|node| node.haproxy).unwrap_or_default();
         let is_up = haproxy.health() == v1::haproxy_status::Health::Up;
         if is_up {
             Ok(haproxy)
@@ -47,11 +49,11 @@ fn haproxy_outlives_its_agent_and_is_adopted() {
     let (fleet, _) = Fleet::serving();
     let process = fleet.node(2).haproxy();
     let load = load(&fleet, 150);
-    let mut kept = Kept::open(fleet.outside(), fleet.node(2).traffic()).expect("a connection");
-    kept.ask("/").expect("a response");
+    let mut connection = Kept::open(fleet.outside(), fleet.node(2).traffic()).expect("a connection");
+    connection.ask("/").expect("a response");
 
     fleet.kill_agent(2);
-    kept.ask("/").expect("a response without an agent");
+    connection.ask("/").expect("a response without an agent");
     fleet.restart(2);
     fleet.wait_formed();
     assert_eq!(
@@ -60,7 +62,7 @@ fn haproxy_outlives_its_agent_and_is_adopted() {
         "HAProxy must be adopted, not replaced"
     );
     assert_eq!(fleet.node(2).haproxy(), process);
-    kept.ask("/").expect("a response after the agent restarted");
+    connection.ask("/").expect("a response after the agent restarted");
 
     fleet.apply_everywhere(1, &fleet.spec("second"));
     assert_eq!(
@@ -73,7 +75,7 @@ fn haproxy_outlives_its_agent_and_is_adopted() {
 
 #[test]
 #[ignore = "needs root"]
-fn reloads_under_load_lose_nothing() {
+fn reloads_under_load_are_hitless() {
     let (fleet, _) = Fleet::serving();
     let load = load(&fleet, 300);
     for round in 0..5 {
@@ -104,15 +106,15 @@ fn reloads_under_load_lose_nothing() {
 
 #[test]
 #[ignore = "needs root"]
-fn idle_connections_survive_a_reload_for_one_more_request_and_reloads_can_be_asked_for() {
+fn idle_connections_survive_automatic_and_manual_reloads() {
     let (fleet, _) = Fleet::serving();
     for round in 0..3 {
-        let mut kept = Kept::open(fleet.outside(), fleet.node(1).traffic()).expect("a connection");
-        kept.ask("/").expect("a response");
+        let mut connection = Kept::open(fleet.outside(), fleet.node(1).traffic()).expect("a connection");
+        connection.ask("/").expect("a response");
         let marker = format!("round-{round}");
         fleet.apply_everywhere(1, &fleet.spec(&marker));
         fleet.wait_served(&marker);
-        kept.ask("/").expect("a response from the old process");
+        connection.ask("/").expect("a response from the old process");
     }
 
     let before = fleet
@@ -120,46 +122,47 @@ fn idle_connections_survive_a_reload_for_one_more_request_and_reloads_can_be_ask
         .into_iter()
         .map(|number| reported(&fleet, number).pid);
     let before: Vec<_> = before.collect();
-    let mut kept = Kept::open(fleet.outside(), fleet.node(2).traffic()).expect("a connection");
-    kept.ask("/").expect("a response");
-    // A terminal that closes, or somebody who knows it from other daemons.
+    let mut connection = Kept::open(fleet.outside(), fleet.node(2).traffic()).expect("a connection");
+    connection.ask("/").expect("a response");
+    // SIGHUP must not stop the agent. It can come from a closed terminal, or from an operator who expects it to reload
+    // a daemon.
     fleet.node(1).agent_process().signal(Signal::HUP);
     let ids: Vec<_> = fleet
         .numbers()
         .into_iter()
         .map(|number| fleet.node(number).id())
         .collect();
-    let words = [
+    let args = [
         vec!["node", "reload", "-o", "json"],
         ids.iter().map(AsRef::as_ref).collect(),
     ]
     .concat();
     let reloaded: Vec<v1::ReloadNodeResponse> =
-        fleet.client_of(1).run(&words).expect_code(0).json();
-    for ((answer, before), id) in reloaded.iter().zip(before).zip(&ids) {
-        let reload = answer.reload.clone().unwrap_or_default();
+        fleet.client_of(1).run(&args).expect_code(0).json();
+    for ((response, before), id) in reloaded.iter().zip(before).zip(&ids) {
+        let reload = response.reload.clone().unwrap_or_default();
         assert!(
-            answer.node_id == *id && reload.pid != 0 && reload.pid != before,
-            "{answer:?}"
+            response.node_id == *id && reload.pid != 0 && reload.pid != before,
+            "{response:?}"
         );
         assert_eq!(reload.reason, "it was asked for");
     }
     assert_eq!(reloaded.len(), ids.len());
-    kept.ask("/").expect("a response from the old process");
+    connection.ask("/").expect("a response from the old process");
 }
 
 #[test]
 #[ignore = "needs root"]
-fn an_agent_killed_in_the_middle_of_reloads_costs_nothing() {
+fn killing_the_agent_during_a_reload_loses_no_requests() {
     let (fleet, _) = Fleet::serving();
     let (victim, leader) = (fleet.follower(), fleet.leader());
     let load = load(&fleet, 150);
     for round in 0_u32..12 {
         let marker = format!("round-{round}");
         fleet.apply(leader, &fleet.spec(&marker));
-        let (begun, moment) = (Instant::now(), Duration::from_millis(25) * round);
+        let (started, delay) = (Instant::now(), Duration::from_millis(25) * round);
         wait_until("the delay into the reload elapses", PATIENCE, || {
-            begun.elapsed() >= moment
+            started.elapsed() >= delay
         });
         fleet.kill_agent(victim);
         assert!(fleet.ask(victim).is_ok(), "round {round}");
@@ -172,7 +175,7 @@ fn an_agent_killed_in_the_middle_of_reloads_costs_nothing() {
 
 #[test]
 #[ignore = "needs root"]
-fn an_agent_killed_while_it_drops_syns_stops_no_traffic() {
+fn killing_the_agent_during_drop_syn_does_not_block_traffic() {
     let drop_syn = |settings: &mut Settings| {
         settings.haproxy.push("handover = \"drop-syn\"".into());
     };
@@ -181,12 +184,12 @@ fn an_agent_killed_while_it_drops_syns_stops_no_traffic() {
     for round in 0_u32..12 {
         let marker = format!("round-{round}");
         fleet.apply(1, &fleet.spec(&marker));
-        let (begun, moment) = (Instant::now(), Duration::from_millis(35) * round);
+        let (started, delay) = (Instant::now(), Duration::from_millis(35) * round);
         wait_until("the delay into the handover elapses", PATIENCE, || {
-            begun.elapsed() >= moment
+            started.elapsed() >= delay
         });
         fleet.kill_agent(1);
-        // Without an agent: whatever rule it left has to lose its force by itself.
+        // Any firewall rule that the agent left behind must expire without an agent.
         wait_for("traffic flows", Duration::from_secs(10), || fleet.ask(1));
         fleet.restart(1);
         fleet.wait_formed();
@@ -196,7 +199,7 @@ fn an_agent_killed_while_it_drops_syns_stops_no_traffic() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_haproxy_that_dies_is_started_again() {
+fn dead_haproxy_is_restarted() {
     let (fleet, _) = Fleet::serving();
     fleet.node(3).haproxy().kill();
     fleet.wait_served_by(&[3], "first");
@@ -205,23 +208,23 @@ fn a_haproxy_that_dies_is_started_again() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_port_that_another_program_of_a_node_has_is_refused_at_the_call() {
+fn apply_rejects_a_port_in_use_on_any_node() {
     let (fleet, first) = Fleet::serving();
-    let taken = fleet.node(2).address();
-    let other = fleet
+    let address = fleet.node(2).address();
+    let listener = fleet
         .node(2)
         .namespace()
-        .run(|| TcpListener::bind((taken, 9090)));
-    let other = other.expect("the port is free for another program");
+        .run(|| TcpListener::bind((address, 9090)));
+    let listener = listener.expect("the port is free for another program");
     let load = load(&fleet, 150);
 
     let second = fleet.spec_on("second", &[8080, 9090]);
     let client = fleet.client_of(1);
-    let refused = client.apply(&second, &["--wait", "60s"]).expect_code(2);
-    refused.expect_complaint(&["n2", "9090", "free it"]);
+    let rejected = client.apply(&second, &["--wait", "60s"]).expect_code(2);
+    rejected.expect_complaint(&["n2", "9090", "free it"]);
     assert_eq!(fleet.current(1), first);
 
-    drop(other);
+    drop(listener);
     client.apply(&second, &["--wait", "60s"]).expect_code(0);
     fleet.wait_served("second");
     load.stop_whole();
@@ -229,38 +232,38 @@ fn a_port_that_another_program_of_a_node_has_is_refused_at_the_call() {
 
 #[test]
 #[ignore = "needs root"]
-fn what_one_version_of_haproxy_refuses_does_not_get_into_a_fleet_that_has_it() {
-    // The action `pause` came with it.
-    let Some(other) = other_haproxy([3, 1]) else {
+fn spec_must_be_valid_for_every_haproxy_version_in_the_fleet() {
+    // HAProxy added the `pause` action after 3.1.
+    let Some(other_binary) = other_haproxy([3, 1]) else {
         return;
     };
     let fleet = Fleet::builder().settings(move |settings| {
         if settings.id == "n3" {
-            settings.haproxy.push(format!("binary = {other:?}"));
+            settings.haproxy.push(format!("binary = {other_binary:?}"));
         }
     });
     let fleet = fleet.start();
     let first = fleet.apply_everywhere(1, &fleet.spec("first"));
-    let with = |line: &str| {
+    let spec_with = |line: &str| {
         let lines = format!("    raw:\n      - {line}\n");
         fleet.spec("second").replacen("    raw:\n", &lines, 1)
     };
     let file = fleet
         .scratch()
-        .file("new.yaml", &with("http-request pause 1ms"));
+        .file("new.yaml", &spec_with("http-request pause 1ms"));
     let check = ["spec", "check", file.to_str().expect("a UTF-8 path")];
-    let refusals = [1, 3].map(|number| fleet.client_of(number).run(&check).expect_code(2));
-    let named = refusals.iter().filter(|refusal| {
-        let words = refusal
+    let rejections = [1, 3].map(|number| fleet.client_of(number).run(&check).expect_code(2));
+    let matching = rejections.iter().filter(|rejection| {
+        let message = rejection
             .stderr
             .split_whitespace()
             .collect::<Vec<_>>()
             .join(" ");
-        words.contains("refuses it: ") && words.contains("pause")
+        message.contains("refuses it: ") && message.contains("pause")
     });
-    assert_eq!(named.count(), 1, "only one version should accept it: {refusals:?}");
-    let refused = fleet.client().apply(&with("http-request pause 1ms"), &[]);
-    refused.expect_refusal(2, &["pause"]);
+    assert_eq!(matching.count(), 1, "only one version should accept it: {rejections:?}");
+    let rejected = fleet.client().apply(&spec_with("http-request pause 1ms"), &[]);
+    rejected.expect_refusal(2, &["pause"]);
     assert_eq!(fleet.current(1), first);
 
     fleet.stop(3);
@@ -271,7 +274,7 @@ fn what_one_version_of_haproxy_refuses_does_not_get_into_a_fleet_that_has_it() {
     fleet.wait_served("second");
 }
 
-/// What an agent with `binary` for HAProxy says when it is checked, and when it is started.
+/// Returns the stderr of `agent --check` and of starting the agent, with `binary` as the HAProxy binary.
 fn complaints(binary: &str) -> [String; 2] {
     let line = format!("binary = {binary:?}");
     let fleet = Fleet::builder()
@@ -282,45 +285,45 @@ fn complaints(binary: &str) -> [String; 2] {
     settings.write();
     let mut check = settings.command();
     check.arg("--check");
-    let here = Client {
+    let client = Client {
         namespace: Some(fleet.node(1).namespace()),
         ..fleet.client()
     };
-    let checked = here.finish(check);
+    let checked = client.finish(check);
     assert!(matches!(checked.code, Some(1 | 2)), "{checked}");
-    let started = here.finish(settings.command());
+    let started = client.finish(settings.command());
     assert!(matches!(started.code, Some(1 | 2)), "{started}");
     [checked.stderr, started.stderr]
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_missing_haproxy_is_named() {
-    for complaint in complaints("/nowhere/haproxy") {
-        assert!(complaint.contains("/nowhere/haproxy"), "{complaint}");
+fn missing_haproxy_is_reported() {
+    for stderr in complaints("/nowhere/haproxy") {
+        assert!(stderr.contains("/nowhere/haproxy"), "{stderr}");
     }
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_haproxy_that_is_too_old_is_named() {
+fn unsupported_haproxy_version_is_reported() {
     let scratch = hafleet_tests::scratch::Scratch::new();
     let old = scratch.file(
         "haproxy",
         "#!/bin/sh\necho 'HAProxy version 2.2.9-2+deb11u6 2023/12/30'\n",
     );
     fs::set_permissions(&old, fs::Permissions::from_mode(0o755)).expect("a program");
-    for complaint in complaints(&old.display().to_string()) {
+    for stderr in complaints(&old.display().to_string()) {
         assert!(
-            complaint.contains("2.2.9") && complaint.contains("2.4"),
-            "{complaint}"
+            stderr.contains("2.2.9") && stderr.contains("2.4"),
+            "{stderr}"
         );
     }
 }
 
 #[test]
 #[ignore = "needs root"]
-fn without_passed_sockets_a_drop_of_syns_still_loses_nothing_and_leaves_no_rule() {
+fn drop_syn_handover_is_hitless_and_leaves_no_rule() {
     let drop_syn =
         |settings: &mut Settings| settings.haproxy.push("handover = \"drop-syn\"".into());
     let fleet = Fleet::builder().nodes(1).settings(drop_syn).start();

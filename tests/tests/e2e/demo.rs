@@ -1,4 +1,4 @@
-//! The demo: it serves, says so, ends when it is told to, and leaves nothing behind.
+//! `hafleet demo` serves traffic, prints how to use it, exits on request and cleans up.
 
 use std::fs;
 use std::process::Command;
@@ -15,24 +15,24 @@ fn start(arguments: &[&str]) -> Demo {
 
 #[test]
 #[ignore = "needs root"]
-fn a_demo_serves_and_ends_by_itself() {
+fn demo_serves_and_exits_after_its_duration() {
     let mut demo = start(&["--for", "10s"]);
     demo.wait_ready();
     [11, 12, 13]
         .into_iter()
         .for_each(|node| demo.assert_serves(node));
-    let said = demo.said();
+    let output = demo.said();
     for word in ["127.0.0.11:8080", "HAFLEET_ENDPOINT", "HAFLEET_IDENTITY"] {
-        assert!(said.contains(word), "{word} is missing in {said}");
+        assert!(output.contains(word), "{word} is missing in {output}");
     }
-    // The dashboard's link lets a browser in, and leads on.
-    let link = said
+    // The dashboard link signs the browser in and redirects to the overview.
+    let link = output
         .split_whitespace()
         .find(|word| word.contains("/enter/"));
     let mut curl = Command::new("curl");
     curl.args(["-s", "-L", "-c", "-", link.unwrap_or_default()]);
-    let entered = demo.namespace().output(&mut curl);
-    assert!(entered.contains("nodes live"), "{entered}");
+    let page = demo.namespace().output(&mut curl);
+    assert!(page.contains("nodes live"), "{page}");
     let client = demo.client("127.0.0.12:7440");
     assert_eq!(
         client
@@ -40,7 +40,7 @@ fn a_demo_serves_and_ends_by_itself() {
             .map(|status| status.nodes.len())
             .unwrap_or(0),
         3,
-        "{said}"
+        "{output}"
     );
     demo.end();
     demo.assert_left_nothing();
@@ -48,7 +48,7 @@ fn a_demo_serves_and_ends_by_itself() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_demo_of_two_ends_when_it_is_interrupted() {
+fn two_node_demo_exits_on_interrupt() {
     let mut demo = start(&["--nodes", "2"]);
     demo.wait_ready();
     [11, 12]
@@ -61,7 +61,7 @@ fn a_demo_of_two_ends_when_it_is_interrupted() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_demo_needs_no_root() {
+fn demo_runs_without_root() {
     let scratch = Scratch::new();
     let program = scratch.path().join("hafleet");
     fs::copy(hafleet(), &program).expect("a world-executable copy");
@@ -90,7 +90,7 @@ fn a_demo_needs_no_root() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_demo_says_what_is_in_its_way() {
+fn demo_reports_why_it_cannot_start() {
     let mut first = start(&["--nodes", "1"]);
     first.wait_ready();
     let scratch = Scratch::new();
@@ -107,18 +107,19 @@ fn a_demo_says_what_is_in_its_way() {
     second.expect_complaint(&["127.0.0.11"]);
     first.assert_serves(11);
 
-    // Not even with other addresses, which another machine in the same directory would have.
-    let elsewhere = Namespace::new("elsewhere");
-    let beside = Client {
-        namespace: Some(&elsewhere),
+    // A directory in use is also rejected when the addresses are free, as they would be on another machine that shares
+    // it.
+    let other_namespace = Namespace::new("elsewhere");
+    let other_client = Client {
+        namespace: Some(&other_namespace),
         ..client.clone()
     };
-    let taken = first.directory().display().to_string();
-    let second = beside.run(&["demo", "--dir", &taken, "--for", "1s"]);
+    let used_dir = first.directory().display().to_string();
+    let second = other_client.run(&["demo", "--dir", &used_dir, "--for", "1s"]);
     let running = format!("process {}", first.process());
     second
         .expect_code(1)
-        .expect_complaint(&[&taken, &running, "127.0.0.11"]);
+        .expect_complaint(&[&used_dir, &running, "127.0.0.11"]);
     let status = first.client("127.0.0.11:7440").status();
     assert!(status.is_ok(), "the first demo's files must be intact: {status:?}");
 
@@ -136,17 +137,17 @@ fn a_demo_says_what_is_in_its_way() {
 
 #[test]
 #[ignore = "needs root"]
-fn the_books_load_balancer_serves_on_all_nodes_of_a_demo() {
+fn documented_elb_example_works_on_all_demo_nodes() {
     let Some(python) = python() else { return };
-    let book = fs::read_to_string(repository().join("docs/src/compatible.md")).expect("the page");
-    let example = book.split_once("### Example with the demo fleet");
+    let page = fs::read_to_string(repository().join("docs/src/compatible.md")).expect("the page");
+    let example = page.split_once("### Example with the demo fleet");
     let example = example.and_then(|(_, rest)| rest.split("```").nth(1));
     let example = example.and_then(|block| block.strip_prefix("sh\n"));
     let example = example.expect("an example for the demo");
     let mut demo = start(&[]);
     demo.wait_ready();
-    let said = demo.said();
-    assert!(said.contains("http://127.0.0.11:7442"), "{said}");
+    let output = demo.said();
+    assert!(output.contains("http://127.0.0.11:7442"), "{output}");
     let program = hafleet();
     let programs = [program.parent(), python.parent()];
     let programs = programs.into_iter().flatten();

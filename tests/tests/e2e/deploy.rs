@@ -1,4 +1,5 @@
-//! The units and scripts under `deploy/`, with stand-ins for the programs that they call, and what installs packages.
+//! The systemd units and scripts in `deploy/`, run with stubs for the programs that they call, and the package
+//! installation script.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};
@@ -9,29 +10,28 @@ use std::process::{Command, Output, Stdio};
 use hafleet_tests::scratch::Scratch;
 use rustix::fs::FlockOperation;
 
-/// What a script is told by variables.
 type Environment<'a> = &'a [(&'a str, &'a str)];
 
-/// Writes down its name and how it was called.
+/// The start of every stub, which records the stub's name and arguments.
 const CALLED: &str =
     "#!/bin/sh\nhere=$(dirname \"$0\")\necho \"$(basename \"$0\") $*\" >> \"$here/calls\"\n";
 
-/// Where scripts find stand-ins for all that reaches beyond this machine.
+/// A directory of stubs that replace every program that would contact another machine.
 struct Stage {
     scratch: Scratch,
 }
 
 impl Stage {
     fn set() -> Self {
-        let stage = Self {
+        let stubs = Self {
             scratch: Scratch::new(),
         };
-        stage.stand_in("sleep", "");
-        stage.stand_in("hafleet", "");
-        stage
+        stubs.stand_in("sleep", "");
+        stubs.stand_in("hafleet", "");
+        stubs
     }
 
-    /// A program `name` that goes on with `body` after it was noted.
+    /// Creates a stub `name` that records its call and then runs `body`.
     fn stand_in(&self, name: &str, body: &str) {
         let path = self.scratch.path().join(name);
         fs::write(&path, format!("{CALLED}{body}")).expect("a file");
@@ -53,7 +53,7 @@ impl Stage {
         self.scratch.path().join("state/drained")
     }
 
-    /// What was called since the last time, without sleeps.
+    /// Returns and clears the recorded calls, except those of `sleep`.
     fn calls(&self) -> Vec<String> {
         let path = self.scratch.path().join("calls");
         let text = fs::read_to_string(&path).unwrap_or_default();
@@ -62,7 +62,7 @@ impl Stage {
         calls.map(str::to_owned).collect()
     }
 
-    /// The same without questions to the metadata service.
+    /// Like [`Self::take_calls`], but also omits requests to the instance metadata service.
     fn told(&self) -> Vec<String> {
         let mut calls = self.calls();
         calls.retain(|call| !call.starts_with("curl"));
@@ -87,7 +87,8 @@ const HOOK: Environment<'_> = &[
     ("LIFECYCLE_GROUP", "balancers"),
 ];
 
-/// The metadata service of an instance of an Auto Scaling group, whose state is as `states` have it from one question to the next.
+/// Returns a `curl` stub for the metadata service of an Auto Scaling instance. `states` has the `case` arms that map
+/// the number of a poll to the lifecycle state.
 fn metadata(states: &str) -> String {
     format!(
         r#"
@@ -105,7 +106,7 @@ case $(wc -l < "$here/asked") in
     )
 }
 
-/// An instance that is in service, then has no state, and then is to be terminated.
+/// Lifecycle states of an instance that is in service, briefly has no state, and is then terminated.
 const METADATA: &str = r#"
     1) echo InService ;;
     2) exit 22 ;;
@@ -117,18 +118,18 @@ const COMPLETED: &str = "aws autoscaling complete-lifecycle-action --region eu-c
                          --auto-scaling-group-name balancers --instance-id i-1 --lifecycle-action-result CONTINUE";
 
 #[test]
-fn an_instance_is_drained_when_its_group_terminates_it_and_not_before() {
-    let stage = Stage::set();
-    stage.stand_in("curl", &metadata(METADATA));
-    stage.stand_in("aws", "");
-    assert_ends(&stage.run("aws/lifecycle-hook", &[], HOOK), 0);
-    let calls = stage.calls();
-    let asked: Vec<_> = calls
+fn instance_is_drained_only_on_termination() {
+    let stubs = Stage::set();
+    stubs.stand_in("curl", &metadata(METADATA));
+    stubs.stand_in("aws", "");
+    assert_ends(&stubs.run("aws/lifecycle-hook", &[], HOOK), 0);
+    let calls = stubs.calls();
+    let polls: Vec<_> = calls
         .iter()
         .filter(|call| call.ends_with("autoscaling/target-lifecycle-state"))
         .collect();
-    assert_eq!(asked.len(), 3, "{calls:#?}");
-    for call in asked {
+    assert_eq!(polls.len(), 3, "{calls:#?}");
+    for call in polls {
         assert!(call.contains("X-aws-ec2-metadata-token: token"), "{call}");
     }
     let others = calls.iter().filter(|call| !call.starts_with("curl"));
@@ -136,7 +137,7 @@ fn an_instance_is_drained_when_its_group_terminates_it_and_not_before() {
     assert_eq!(others, [&format!("hafleet {DRAINED}"), COMPLETED]);
 }
 
-/// The metadata service of a Spot Instance that EC2 takes back, without an Auto Scaling group.
+/// A `curl` stub for the metadata service of an interrupted Spot Instance that has no Auto Scaling group.
 const INTERRUPTED: &str = r#"
 for url; do :; done
 case $url in
@@ -147,16 +148,16 @@ esac
 "#;
 
 #[test]
-fn a_spot_instance_is_drained_within_its_two_minutes() {
-    let stage = Stage::set();
-    stage.stand_in("curl", INTERRUPTED);
-    assert_ends(&stage.run("aws/lifecycle-hook", &[], NODE), 0);
-    let calls = stage.told();
+fn spot_instance_is_drained_within_the_interruption_notice() {
+    let stubs = Stage::set();
+    stubs.stand_in("curl", INTERRUPTED);
+    assert_ends(&stubs.run("aws/lifecycle-hook", &[], NODE), 0);
+    let calls = stubs.told();
     let drained = "hafleet node drain lb1 --wait 90s --for 1d -m EC2 takes back the Spot Instance";
     assert_eq!(calls, [drained]);
 }
 
-/// An instance that goes to its group's warm pool, comes back, and is terminated.
+/// Lifecycle states of an instance that enters the warm pool, returns to service and is terminated.
 const WARMED: &str = r#"
     1 | 2) echo Warmed:Running ;;
     3 | 4) echo InService ;;
@@ -164,12 +165,12 @@ const WARMED: &str = r#"
 "#;
 
 #[test]
-fn an_instance_is_drained_while_it_is_in_the_warm_pool() {
-    let stage = Stage::set();
-    stage.stand_in("curl", &metadata(WARMED));
-    stage.stand_in("aws", "");
-    assert_ends(&stage.run("aws/lifecycle-hook", &[], HOOK), 0);
-    let calls = stage.told();
+fn instance_is_drained_while_in_the_warm_pool() {
+    let stubs = Stage::set();
+    stubs.stand_in("curl", &metadata(WARMED));
+    stubs.stand_in("aws", "");
+    assert_ends(&stubs.run("aws/lifecycle-hook", &[], HOOK), 0);
+    let calls = stubs.told();
     let expected = [
         "hafleet node drain lb1 --wait 5m --for 1d -m balancers keeps i-1 in its warm pool",
         COMPLETED,
@@ -178,10 +179,10 @@ fn an_instance_is_drained_while_it_is_in_the_warm_pool() {
         COMPLETED,
     ];
     assert_eq!(calls, expected);
-    assert!(!stage.mark().exists());
+    assert!(!stubs.mark().exists());
 }
 
-/// An instance that is put into Standby, and comes back.
+/// Lifecycle states of an instance that enters Standby, returns to service and is terminated.
 const STANDBY: &str = r#"
     1) echo InService ;;
     2 | 3 | 4) echo Standby ;;
@@ -190,70 +191,70 @@ const STANDBY: &str = r#"
 "#;
 
 #[test]
-fn an_instance_in_standby_is_drained_until_it_is_in_service_again() {
-    let stage = Stage::set();
-    stage.stand_in("curl", &metadata(STANDBY));
-    stage.stand_in("aws", "");
-    // Nobody takes the first drain; the script is started again, as its unit has it.
-    stage.stand_in(
+fn instance_is_drained_while_in_standby() {
+    let stubs = Stage::set();
+    stubs.stand_in("curl", &metadata(STANDBY));
+    stubs.stand_in("aws", "");
+    // The first drain fails. The test then restarts the script, as its unit would.
+    stubs.stand_in(
         "hafleet",
         "echo . >> \"$here/told\"; [ \"$(wc -l < \"$here/told\")\" -ge 2 ]\n",
     );
-    assert_ends(&stage.run("aws/lifecycle-hook", &[], HOOK), 1);
-    assert!(stage.mark().exists());
-    assert_ends(&stage.run("aws/lifecycle-hook", &[], HOOK), 0);
-    let calls = stage.told();
-    let set_aside = "hafleet node drain lb1 -m balancers has it in Standby";
+    assert_ends(&stubs.run("aws/lifecycle-hook", &[], HOOK), 1);
+    assert!(stubs.mark().exists());
+    assert_ends(&stubs.run("aws/lifecycle-hook", &[], HOOK), 0);
+    let calls = stubs.told();
+    let standby_drain = "hafleet node drain lb1 -m balancers has it in Standby";
     let expected = [
-        set_aside,
-        set_aside,
+        standby_drain,
+        standby_drain,
         "hafleet node undrain lb1 -m balancers has it in service",
         &format!("hafleet {DRAINED}"),
         COMPLETED,
     ];
     assert_eq!(calls, expected);
-    assert!(!stage.mark().exists());
+    assert!(!stubs.mark().exists());
 }
 
 #[test]
-fn a_hook_is_completed_though_draining_failed_and_asked_again_when_that_fails() {
-    let stage = Stage::set();
-    stage.stand_in("curl", &metadata(METADATA));
-    stage.stand_in("hafleet", "exit 4\n");
-    stage.stand_in(
+fn hook_completes_after_a_failed_drain_and_retries_completion() {
+    let stubs = Stage::set();
+    stubs.stand_in("curl", &metadata(METADATA));
+    stubs.stand_in("hafleet", "exit 4\n");
+    stubs.stand_in(
         "aws",
         "echo . >> \"$here/completed\"; [ \"$(wc -l < \"$here/completed\")\" -ge 3 ]\n",
     );
-    let output = stage.run("aws/lifecycle-hook", &[], HOOK);
+    let output = stubs.run("aws/lifecycle-hook", &[], HOOK);
     assert_ends(&output, 0);
     assert!(String::from_utf8_lossy(&output.stderr).contains("draining ended with 4"));
-    let calls = stage.calls();
+    let calls = stubs.calls();
     let completed = calls.iter().filter(|call| *call == COMPLETED).count();
     assert_eq!(completed, 3, "{calls:#?}");
 
-    stage.stand_in("aws", "exit 255\n");
-    let output = stage.run("aws/lifecycle-hook", &[], HOOK);
+    stubs.stand_in("aws", "exit 255\n");
+    let output = stubs.run("aws/lifecycle-hook", &[], HOOK);
     assert_ends(&output, 1);
 }
 
 #[test]
-fn scripts_say_what_they_lack() {
-    let stage = Stage::set();
-    let nothing: Environment<'_> = &[];
-    let lacking = [
+fn scripts_report_missing_variables() {
+    let stubs = Stage::set();
+    let empty: Environment<'_> = &[];
+    let cases = [
         ("aws/lifecycle-hook", "HAFLEET_NODE", &HOOK[1..]),
         ("aws/lifecycle-hook", "LIFECYCLE_HOOK", &[HOOK[0], HOOK[2]]),
         ("aws/lifecycle-hook", "LIFECYCLE_GROUP", &HOOK[..2]),
-        ("systemd/hafleet-drain", "HAFLEET_NODE", nothing),
+        ("systemd/hafleet-drain", "HAFLEET_NODE", empty),
     ];
-    for (script, name, environment) in lacking {
-        let output = stage.run(script, &["stop"], environment);
+    for (script, name, environment) in cases {
+        let output = stubs.run(script, &["stop"], environment);
         assert!(!output.status.success(), "{output:?}");
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(said.contains(name), "{name} is not in {said}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(stderr.contains(name), "{name} is not in {stderr}");
     }
-    assert_ends(&stage.run("systemd/hafleet-drain", &[], NODE), 2);
-    assert_eq!(stage.calls(), Vec::<String>::new());
+    assert_ends(&stubs.run("systemd/hafleet-drain", &[], NODE), 2);
+    assert_eq!(stubs.calls(), Vec::<String>::new());
 }
 
 const NOBODY: &str = "echo '{\"nodes\": [], \"servers\": []}'\n";
@@ -261,46 +262,46 @@ const SOMEBODY: &str = "echo '{\"nodes\": [{\n  \"node_id\": \"lb1\"\n}]}'\n";
 const LOOKED: &str = "hafleet overrides --output json";
 
 #[test]
-fn what_the_stop_of_a_machine_drained_its_start_takes_back() {
-    let stage = Stage::set();
-    stage.stand_in("hafleet", NOBODY);
-    assert_ends(&stage.run("systemd/hafleet-drain", &["start"], NODE), 0);
-    assert_eq!(stage.calls(), Vec::<String>::new(), "there is no drain to revert");
+fn boot_reverts_the_shutdown_drain() {
+    let stubs = Stage::set();
+    stubs.stand_in("hafleet", NOBODY);
+    assert_ends(&stubs.run("systemd/hafleet-drain", &["start"], NODE), 0);
+    assert_eq!(stubs.calls(), Vec::<String>::new(), "there is no drain to revert");
 
-    assert_ends(&stage.run("systemd/hafleet-drain", &["stop"], NODE), 0);
+    assert_ends(&stubs.run("systemd/hafleet-drain", &["stop"], NODE), 0);
     let drained = "hafleet node drain lb1 --wait 5m -m the machine stops";
-    assert_eq!(stage.calls(), [LOOKED, drained]);
-    assert!(stage.mark().exists());
+    assert_eq!(stubs.calls(), [LOOKED, drained]);
+    assert!(stubs.mark().exists());
 
-    // While nobody answers, it asks again, and gives up some time.
-    stage.stand_in("hafleet", "exit 4\n");
-    let few = [NODE[0], ("START_ATTEMPTS", "3")];
-    assert_ends(&stage.run("systemd/hafleet-drain", &["start"], &few), 1);
-    assert_eq!(stage.calls().len(), 3);
-    assert!(stage.mark().exists());
-    stage.stand_in("hafleet", "");
-    assert_ends(&stage.run("systemd/hafleet-drain", &["start"], NODE), 0);
+    // While the fleet is unreachable, the script retries and eventually gives up.
+    stubs.stand_in("hafleet", "exit 4\n");
+    let three_attempts = [NODE[0], ("START_ATTEMPTS", "3")];
+    assert_ends(&stubs.run("systemd/hafleet-drain", &["start"], &three_attempts), 1);
+    assert_eq!(stubs.calls().len(), 3);
+    assert!(stubs.mark().exists());
+    stubs.stand_in("hafleet", "");
+    assert_ends(&stubs.run("systemd/hafleet-drain", &["start"], NODE), 0);
     let undrained = "hafleet node undrain lb1 -m the machine has started";
-    assert_eq!(stage.calls(), [undrained]);
-    assert!(!stage.mark().exists());
+    assert_eq!(stubs.calls(), [undrained]);
+    assert!(!stubs.mark().exists());
 }
 
 #[test]
-fn what_an_operator_drained_stays_so_over_a_restart_of_the_machine() {
-    let stage = Stage::set();
-    stage.stand_in("hafleet", SOMEBODY);
-    assert_ends(&stage.run("systemd/hafleet-drain", &["stop"], NODE), 0);
-    assert_ends(&stage.run("systemd/hafleet-drain", &["start"], NODE), 0);
-    assert_eq!(stage.calls(), [LOOKED]);
+fn manual_drain_survives_a_reboot() {
+    let stubs = Stage::set();
+    stubs.stand_in("hafleet", SOMEBODY);
+    assert_ends(&stubs.run("systemd/hafleet-drain", &["stop"], NODE), 0);
+    assert_ends(&stubs.run("systemd/hafleet-drain", &["start"], NODE), 0);
+    assert_eq!(stubs.calls(), [LOOKED]);
 
-    // Whether somebody did is not known.
-    stage.stand_in("hafleet", "exit 4\n");
-    assert_ends(&stage.run("systemd/hafleet-drain", &["stop"], NODE), 2);
-    assert!(!stage.mark().exists());
+    // The script cannot determine whether an operator has drained the node.
+    stubs.stand_in("hafleet", "exit 4\n");
+    assert_ends(&stubs.run("systemd/hafleet-drain", &["stop"], NODE), 2);
+    assert!(!stubs.mark().exists());
 }
 
 #[test]
-fn units_are_units() {
+fn script_units_are_valid() {
     let scratch = Scratch::new();
     for (unit, script) in [
         ("systemd/hafleet-drain.service", "systemd/hafleet-drain"),
@@ -318,20 +319,20 @@ fn units_are_units() {
         fs::write(&path, text).expect("a file");
         let mut verify = Command::new("systemd-analyze");
         verify.args(["verify", "--man=no"]).arg(&path);
-        // Machines of containers do without systemd.
+        // Containers may not have systemd.
         let Ok(output) = verify.output() else {
             continue;
         };
-        let said = String::from_utf8_lossy(&output.stderr);
+        let stderr = String::from_utf8_lossy(&output.stderr);
         let file = path.file_name().expect("a name").to_string_lossy();
-        let faults: Vec<_> = said.lines().filter(|line| line.contains(&*file)).collect();
-        assert!(faults.is_empty(), "{said}");
+        let diagnostics: Vec<_> = stderr.lines().filter(|line| line.contains(&*file)).collect();
+        assert!(diagnostics.is_empty(), "{stderr}");
     }
 }
 
-/// The agent's unit names nothing that systemd does not know, and leaves open no more than it has to.
+/// The agent's unit uses only known directives and is hardened as far as possible.
 #[test]
-fn the_agents_unit_is_a_unit_and_closed_enough() {
+fn agent_unit_is_valid_and_hardened() {
     let scratch = Scratch::new();
     let text = fs::read_to_string(deploy().join("systemd/hafleet.service")).expect("a unit");
     let installed = "=/usr/local/bin/hafleet ";
@@ -339,15 +340,16 @@ fn the_agents_unit_is_a_unit_and_closed_enough() {
     let program = format!("={} ", hafleet_tests::machine::hafleet().display());
     let path = scratch.path().join("hafleet.service");
     fs::write(&path, text.replace(installed, &program)).expect("a file");
-    // Of ten, which is a unit that says nothing; 2.4 is what two capabilities and the network cost.
-    let words = [
+    // A unit without hardening has an exposure score near 10. Two capabilities and network access account for this
+    // unit's 2.4.
+    let invocations = [
         &["verify", "--man=no"][..],
         &["security", "--offline=true", "--no-pager", "--threshold=25"],
     ];
-    for words in words {
+    for args in invocations {
         let mut analyze = Command::new("systemd-analyze");
-        // Machines of containers do without systemd.
-        if let Ok(output) = analyze.args(words).arg(&path).output() {
+        // Containers may not have systemd.
+        if let Ok(output) = analyze.args(args).arg(&path).output() {
             assert_ends(&output, 0);
         }
     }
@@ -355,11 +357,11 @@ fn the_agents_unit_is_a_unit_and_closed_enough() {
 
 #[test]
 #[ignore = "needs root"]
-fn packages_are_installed_when_another_program_has_let_go_of_apt() {
+fn install_script_waits_for_the_apt_lock() {
     let scratch = Scratch::new();
     let lists = scratch.path().join("lists");
     fs::create_dir_all(lists.join("partial")).expect("a directory");
-    // An apt of its own, which has no sources.
+    // Use a private apt configuration without sources.
     let conf = format!(
         "Dir::State::lists \"{}\"; Dir::Etc::sourcelist \"/dev/null\"; Dir::Etc::sourceparts \"/dev/null\";",
         lists.display()
@@ -373,24 +375,24 @@ fn packages_are_installed_when_another_program_has_let_go_of_apt() {
     script.arg("no-such-program:no-such-package");
     script.env("APT_CONFIG", conf).env("LC_ALL", "de_DE.UTF-8");
     let script = script.stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut running = script.spawn().expect("the script starts");
-    let said = BufReader::new(running.stdout.take().expect("a pipe")).lines();
-    let said: Vec<_> = said.map_while(Result::ok).take(2).collect();
-    let who = format!("process {}", std::process::id());
+    let mut child = script.spawn().expect("the script starts");
+    let lines = BufReader::new(child.stdout.take().expect("a pipe")).lines();
+    let lines: Vec<_> = lines.map_while(Result::ok).take(2).collect();
+    let lock_holder = format!("process {}", std::process::id());
     assert!(
-        said.last().is_some_and(|line| line.contains(&who)),
-        "{said:?}"
+        lines.last().is_some_and(|line| line.contains(&lock_holder)),
+        "{lines:?}"
     );
 
     drop(lock);
-    let ended = running.wait_with_output().expect("the script exits");
-    assert_ends(&ended, 1);
-    let words = String::from_utf8_lossy(&ended.stderr);
-    assert!(words.contains("no-such-package"), "{words}");
+    let output = child.wait_with_output().expect("the script exits");
+    assert_ends(&output, 1);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(stderr.contains("no-such-package"), "{stderr}");
 }
 
 #[test]
-fn scripts_pass_shellcheck_where_it_is() {
+fn scripts_pass_shellcheck_if_installed() {
     for script in ["systemd/hafleet-drain", "aws/lifecycle-hook"] {
         let mut check = Command::new("shellcheck");
         check.args(["--shell=sh"]).arg(deploy().join(script));
