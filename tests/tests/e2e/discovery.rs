@@ -32,7 +32,7 @@ fn haproxies(fleet: &Fleet) -> Vec<Process> {
 /// Waits until all nodes have the endpoints of one revision.
 #[track_caller]
 fn wait_all_have(fleet: &Fleet, revision: impl Fn() -> String) {
-    wait_for("all have one revision", PATIENCE, || {
+    wait_for("all nodes have the same revision", PATIENCE, || {
         let (numbers, revision) = (fleet.numbers().into_iter(), revision());
         let held: Vec<_> = numbers.map(|number| fleet.endpoints(number)).collect();
         let is_one = held.iter().all(|held| *held == revision);
@@ -67,10 +67,10 @@ fn a_server_that_appears_is_served_by_all_nodes_without_a_reload() {
     list.write(addresses(&servers).skip(2));
     fleet.wait_served_from(&fleet.numbers(), &servers[2..]);
     load.stop_whole();
-    assert_eq!(haproxies(&fleet), before, "nobody was reloaded");
+    assert_eq!(haproxies(&fleet), before, "HAProxy must not reload");
 
     // Everybody sees that all nodes have it, and what a node has is what is rendered for it.
-    wait_for("all nodes say that they have it", PATIENCE, || {
+    wait_for("all nodes report the latest endpoints", PATIENCE, || {
         let status = fleet.status_of(2)?;
         let newest = status.endpoints.clone().unwrap_or_default().revision;
         let state = |node: &v1::NodeStatus| node.endpoints.clone().unwrap_or_default();
@@ -79,7 +79,7 @@ fn a_server_that_appears_is_served_by_all_nodes_without_a_reload() {
         is_all.then_some(()).ok_or_else(|| format!("{status:#?}"))
     });
     let spec = fleet.scratch().file("spec.yaml", &list.spec(&[]));
-    let spec = spec.to_str().expect("a path of plain characters");
+    let spec = spec.to_str().expect("a UTF-8 path");
     let rendered = fleet.client().run(&["render", spec, "--node", "n3"]);
     let rendered = rendered.expect_code(0);
     assert!(rendered.stdout.contains("s8106"), "{rendered}");
@@ -104,7 +104,7 @@ fn a_server_on_loopback_needs_a_persons_word_and_one_from_before_stays() {
         left_out.any(|item| item.what == "s8102" && item.why.contains("write `loopback: true`"))
     };
     fleet.apply(1, &unsaid);
-    fleet.wait_sources(1, "it is refused with what to do", is_refused);
+    fleet.wait_sources(1, "the server is rejected with a remedy", is_refused);
     fleet.wait_served_from(&[1], &servers);
 
     fleet.apply(1, &said);
@@ -113,7 +113,7 @@ fn a_server_on_loopback_needs_a_persons_word_and_one_from_before_stays() {
     // So it is in a fleet that had it before anybody was asked for a word.
     fleet.apply(1, &unsaid);
     for command in [&["status"][..], &["check", "security"]] {
-        wait_for("it is told that it stays", PATIENCE, || {
+        wait_for("the retained server is reported", PATIENCE, || {
             let told = fleet.client().run(command);
             let is_told = told.stdout.contains("on loopback") && told.stdout.contains("s8102");
             is_told.then_some(()).ok_or(told.to_string())
@@ -124,7 +124,7 @@ fn a_server_on_loopback_needs_a_persons_word_and_one_from_before_stays() {
     list.write([servers[0].address()]);
     fleet.wait_served_from(&[1], &servers[..1]);
     list.write(addresses(&servers));
-    fleet.wait_sources(1, "once gone, it is refused", is_refused);
+    fleet.wait_sources(1, "the server is rejected when it reappears", is_refused);
     fleet.assert_served_from(1, &servers[..1]);
 }
 
@@ -137,13 +137,13 @@ fn a_new_leader_goes_on_where_the_last_one_was() {
     fleet.kill_agent(leader);
     let next = fleet.leader();
     assert_ne!(next, leader);
-    let sources = fleet.wait_sources(next, "the new leader asks", |sources| {
+    let sources = fleet.wait_sources(next, "the new leader polls the source", |sources| {
         let answered = |source: &v1::SourceStatus| source.answered_at.is_some();
         sources.sources.iter().all(answered) && !sources.sources.is_empty()
     });
     assert_eq!(sources.leader, fleet.node(next).id());
     assert_eq!(backend(&sources).servers, 4, "{sources:#?}");
-    assert_eq!(fleet.endpoints(next), before, "there is nothing to write");
+    assert_eq!(fleet.endpoints(next), before, "the endpoints must not be rewritten");
 
     servers.extend(fleet.start_servers(8105..8106));
     list.write(addresses(&servers));
@@ -161,7 +161,7 @@ fn a_source_that_fails_takes_nothing_away() {
     let follower = fleet.follower();
     let before = fleet.endpoints(follower);
     list.remove();
-    let sources = fleet.wait_sources(follower, "the error is told", |sources| {
+    let sources = fleet.wait_sources(follower, "the error is reported", |sources| {
         sources
             .sources
             .iter()
@@ -179,7 +179,7 @@ fn a_source_that_fails_takes_nothing_away() {
     let leader = fleet.leader();
     fleet.kill_agent(leader);
     let next = fleet.leader();
-    fleet.wait_sources(next, "the new leader has asked", |sources| {
+    fleet.wait_sources(next, "the new leader has polled the source", |sources| {
         sources
             .sources
             .iter()
@@ -190,7 +190,7 @@ fn a_source_that_fails_takes_nothing_away() {
     }
     assert_eq!(fleet.endpoints(next), before);
     list.write(addresses(&servers));
-    fleet.wait_sources(next, "it answers again", |sources| {
+    fleet.wait_sources(next, "the source recovers", |sources| {
         sources.sources.iter().all(|source| source.error.is_empty())
     });
     assert_eq!(fleet.endpoints(next), before);
@@ -203,10 +203,10 @@ fn many_that_go_at_once_are_held_back_until_somebody_confirms() {
     let follower = fleet.follower();
     let before = fleet.endpoints(follower);
     list.write(addresses(&servers[..1]));
-    let sources = fleet.wait_sources(follower, "it is held back", |sources| {
+    let sources = fleet.wait_sources(follower, "the removal is held", |sources| {
         backend(sources).held.is_some()
     });
-    let held = backend(&sources).held.expect("it is held back");
+    let held = backend(&sources).held.expect("the removal is held");
     assert_eq!(held.going, ["s8102", "s8103", "s8104"], "{held:?}");
     assert!(held.reason.contains("3 of 4"), "{held:?}");
     for number in fleet.numbers() {
@@ -235,7 +235,7 @@ fn many_that_go_at_once_are_held_back_until_somebody_confirms() {
     assert_eq!(Terminal::answered(&olaf, &confirm, lost, "n\n"), Some(3));
     // Who agrees to three has agreed to no fourth, which is held back meanwhile.
     let going = |count: usize| {
-        fleet.wait_sources(follower, "so many are held back", move |sources| {
+        fleet.wait_sources(follower, "the expected removals are held", move |sources| {
             backend(sources)
                 .held
                 .is_some_and(|held| held.going.len() == count)
@@ -283,7 +283,7 @@ fn the_last_one_goes_on_alone() {
         }
     }
     fleet.wait_served_from(&fleet.numbers(), &servers);
-    let status = fleet.status_of(last).expect("a node that runs answers");
+    let status = fleet.status_of(last).expect("a running agent responds");
     assert!(status.conflicts.is_empty(), "{status:#?}");
 }
 
@@ -300,7 +300,7 @@ fn agents_that_start_without_the_source_serve_what_was_found() {
         fleet.restart(number);
     }
     fleet.wait_served_from(&fleet.numbers(), &servers);
-    fleet.wait_sources(1, "a leader has asked", |sources| {
+    fleet.wait_sources(1, "the leader has polled the source", |sources| {
         sources
             .sources
             .iter()
@@ -323,7 +323,7 @@ fn sources_take_the_place_of_servers_and_of_other_sources_without_an_error() {
     };
     let lines: String = servers[..2].iter().map(line).collect();
     let written = list.spec(&[]);
-    let (before, _) = written.split_once("    sources:").expect("it has some");
+    let (before, _) = written.split_once("    sources:").expect("the spec has sources");
     fleet.apply(1, &format!("{before}    servers:\n{lines}"));
     fleet.wait_served_from(&fleet.numbers(), &servers[..2]);
 
@@ -345,7 +345,7 @@ fn sources_take_the_place_of_servers_and_of_other_sources_without_an_error() {
 
     // Without any server there are only errors, and it is said so.
     let empty = fleet.scratch().file("empty.yaml", before);
-    let empty = empty.to_str().expect("a path of plain characters");
+    let empty = empty.to_str().expect("a UTF-8 path");
     let applied = fleet.client().run(&["apply", empty, "--wait", "20s"]);
     let applied = applied.expect_code(1);
     applied.expect_complaint(&["app has no server up", "It has no servers"]);
@@ -381,7 +381,7 @@ fn two_halves_that_found_different_things_are_one_again() {
     wait_all_have(&fleet, || fleet.endpoints(1));
     for number in fleet.numbers() {
         fleet.assert_served_from(number, &servers);
-        let status = fleet.status_of(number).expect("a node that runs answers");
+        let status = fleet.status_of(number).expect("a running agent responds");
         assert!(status.conflicts.is_empty(), "{status:#?}");
     }
 }

@@ -38,7 +38,7 @@ fn a_key_is_a_server_on_all_nodes() {
     etcd.delete(&key(&servers[0]));
     fleet.wait_served_from(&fleet.numbers(), &servers[1..]);
     etcd.put("/hafleet/shop/backends/app/wrong", "nowhere");
-    let sources = fleet.wait_sources(1, "what is wrong is named", |sources| {
+    let sources = fleet.wait_sources(1, "the invalid key is reported", |sources| {
         sources
             .sources
             .iter()
@@ -51,7 +51,7 @@ fn a_key_is_a_server_on_all_nodes() {
     for number in fleet.numbers() {
         fleet.assert_served_from(number, &servers[1..]);
     }
-    assert_eq!(fleet.node(2).haproxy(), haproxy, "nobody was reloaded");
+    assert_eq!(fleet.node(2).haproxy(), haproxy, "HAProxy must not reload");
 }
 
 /// A spec with services below `/haproxy`, and nothing of its own but the frontend `web`.
@@ -95,7 +95,7 @@ fn a_service_is_a_route_and_a_port_that_a_node_cannot_have_stops_nothing_else() 
         .node(2)
         .namespace()
         .run(|| TcpListener::bind((taken, 9000)));
-    let other = other.expect("a port that is free");
+    let other = other.expect("a free port");
     put_tcp(&etcd, "db", 9000, &servers[1]);
     let ask = |number: usize| {
         let address = (fleet.node(number).address(), 9000).into();
@@ -103,13 +103,13 @@ fn a_service_is_a_route_and_a_port_that_a_node_cannot_have_stops_nothing_else() 
         hafleet_tests::request::ask_from(fleet.outside(), address, limit)
     };
     for number in [1, 3] {
-        wait_for("the others have it", PATIENCE, || match ask(number) {
+        wait_for("the other nodes serve the port", PATIENCE, || match ask(number) {
             Ok(answer) if answer.body == "s8102" => Ok(()),
             answer => Err(format!("{answer:?}")),
         });
     }
     let told = |is_told: bool| {
-        let what = format!("the port is told to be taken: {is_told}");
+        let what = format!("the port conflict is reported: {is_told}");
         wait_for(&what, PATIENCE, || {
             let problems = fleet.status_of(1)?.problems;
             let mut taken = problems.iter().filter(|one| one.id == "port-taken");
@@ -129,7 +129,7 @@ fn a_service_is_a_route_and_a_port_that_a_node_cannot_have_stops_nothing_else() 
     fleet.assert_served_from(2, &servers[..1]);
 
     drop(other);
-    wait_for("node 2 has it, too", PATIENCE, || match ask(2) {
+    wait_for("node 2 serves the port", PATIENCE, || match ask(2) {
         Ok(answer) if answer.body == "s8102" => Ok(()),
         answer => Err(format!("{answer:?}")),
     });
@@ -190,7 +190,7 @@ fn a_certificate_that_comes_with_a_service_is_the_fleets() {
         "cert",
         "-----BEGIN CERTIFICATE-----\nnonsense\n-----END CERTIFICATE-----\n",
     );
-    let sources = fleet.wait_sources(1, "a bad certificate is named", |sources| {
+    let sources = fleet.wait_sources(1, "the invalid certificate is reported", |sources| {
         sources
             .sources
             .iter()
@@ -202,5 +202,5 @@ fn a_certificate_that_comes_with_a_service_is_the_fleets() {
     );
     wait_named("second.test");
     fleet.assert_served_from(3, &servers);
-    assert_eq!(fleet.node(3).haproxy(), haproxy, "nobody was reloaded");
+    assert_eq!(fleet.node(3).haproxy(), haproxy, "HAProxy must not reload");
 }

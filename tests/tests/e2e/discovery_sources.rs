@@ -55,17 +55,17 @@ fn instances_are_servers_and_an_ec2_that_fails_takes_none_away() {
 
     let before = fleet.endpoints(fleet.follower());
     cloud.break_down();
-    fleet.wait_sources(fleet.follower(), "the error is told", fails);
+    fleet.wait_sources(fleet.follower(), "the error is reported", fails);
     let leader = fleet.leader();
     fleet.kill_agent(leader);
     let next = fleet.leader();
-    fleet.wait_sources(next, "another leader has asked", fails);
+    fleet.wait_sources(next, "the new leader has polled EC2", fails);
     for number in fleet.numbers() {
         fleet.assert_served_from(number, &servers[1..]);
     }
     assert_eq!(fleet.endpoints(next), before);
     cloud.mend();
-    fleet.wait_sources(next, "it answers again", |sources| !fails(sources));
+    fleet.wait_sources(next, "EC2 recovers", |sources| !fails(sources));
     assert_eq!(fleet.endpoints(next), before);
 }
 
@@ -133,7 +133,7 @@ fn containers_of_a_node_are_servers_of_all_and_outlive_its_agent() {
     fleet.kill_agent(leader);
     let next = fleet.leader();
     let id = fleet.node(host).id().to_owned();
-    fleet.wait_sources(next, "the next leader is told", containers(&id, 3));
+    fleet.wait_sources(next, "the new leader receives the containers", containers(&id, 3));
     assert_eq!(fleet.endpoints(next), before);
     fleet.restart(leader);
     fleet.wait_formed();
@@ -142,7 +142,7 @@ fn containers_of_a_node_are_servers_of_all_and_outlive_its_agent() {
     fleet.kill_agent(host);
     let leader = fleet.leader();
     docker.remove("s3");
-    fleet.wait_sources(leader, "they stay servers", |sources| {
+    fleet.wait_sources(leader, "the containers remain servers", |sources| {
         let app = sources.backends.iter().find(|state| state.backend == "app");
         app.is_some_and(|state| state.servers == 3)
     });

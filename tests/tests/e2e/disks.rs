@@ -87,10 +87,10 @@ fn who_is_alone_with_a_broken_disk_serves_refuses_writes_and_goes_on_when_it_is_
         .lines()
         .filter(|line| line.contains("could not be written down"))
         .count();
-    assert!(complaints <= 6, "{complaints} complaints:\n{log}");
+    assert!(complaints <= 6, "{complaints} errors were logged:\n{log}");
 
     disk::repair(&data);
-    let revision = wait_for("a write is taken again", PATIENCE, || {
+    let revision = wait_for("writes succeed again", PATIENCE, || {
         let finished = fleet.client().apply(&fleet.spec("third"), &[]);
         match finished.code {
             Some(0) => Ok(written(&finished)),
@@ -116,7 +116,7 @@ fn who_starts_for_the_first_time_on_a_full_disk_takes_part_when_there_is_room() 
     let late = fleet.follower();
     let data = fleet.node(late).settings().data();
     fleet.kill_agent(late);
-    std::fs::remove_file(data.join("state.redb")).expect("the store of an agent that ended");
+    std::fs::remove_file(data.join("state.redb")).expect("the stopped agent's store");
     disk::fill(&data);
     fleet.node(late).start_agent();
     fleet.node(late).wait_logged("No space left on device");

@@ -33,7 +33,7 @@ impl Waiting {
             Some(namespace) => namespace.spawn(&mut command),
             None => command.spawn().expect("hafleet starts"),
         };
-        let said = child.stderr.take().expect("it has a standard error");
+        let said = child.stderr.take().expect("stderr is piped");
         Self {
             child,
             said: BufReader::new(said),
@@ -45,20 +45,20 @@ impl Waiting {
     fn wait_said(&mut self, words: &str) {
         let mut all = String::new();
         while !all.contains(words) {
-            let read = self.said.read_line(&mut all).expect("it can be read");
-            assert!(read > 0, "it ended without {words:?}: {all}");
+            let read = self.said.read_line(&mut all).expect("stderr is readable");
+            assert!(read > 0, "the command exited without printing {words:?}: {all}");
         }
     }
 
     fn is_waiting(&mut self) -> bool {
-        self.child.try_wait().expect("it is a child").is_none()
+        self.child.try_wait().expect("the child can be polled").is_none()
     }
 
     /// The exit status, and what else it says.
     fn end(mut self) -> (Option<i32>, String) {
         let mut rest = String::new();
-        self.said.read_to_string(&mut rest).expect("it can be read");
-        let status = self.child.wait().expect("it is a child");
+        self.said.read_to_string(&mut rest).expect("stderr is readable");
+        let status = self.child.wait().expect("the child can be waited for");
         (status.code(), rest)
     }
 }

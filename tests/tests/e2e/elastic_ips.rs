@@ -48,7 +48,7 @@ fn an_elastic_ip_leaves_who_is_drained_or_gone_and_a_leader_that_slept_takes_non
         assert_eq!(
             elastic.holder(id),
             Some(second),
-            "{next} leads, {leader} did"
+            "the leader is {next}, previously {leader}"
         );
     });
 

@@ -163,20 +163,20 @@ fn the_aws_command_and_people_see_the_same() {
         "--load-balancer-name=shop",
         "--listeners=Protocol=TCP,LoadBalancerPort=8085,InstancePort=8101",
     ];
-    let refused = aws(&fleet, 1, &key, &taken).expect("it ran before");
+    let refused = aws(&fleet, 1, &key, &taken).expect("the AWS CLI is installed");
     assert!(
         refused.code != Some(0) && refused.stderr.contains("port 8085 is in use: old binds it"),
         "{refused}"
     );
     let wrong = [key[0].clone(), "not-its-secret-not-its-secret".to_owned()];
-    let refused = aws(&fleet, 1, &wrong, &["describe-load-balancers"]).expect("it ran before");
+    let refused = aws(&fleet, 1, &wrong, &["describe-load-balancers"]).expect("the AWS CLI is installed");
     assert!(
         refused.stderr.contains("SignatureDoesNotMatch"),
         "{refused}"
     );
     let brief = elb::key_for(&fleet, "brief", "viewer", "2s");
-    wait_for("a key ends with its person's time", PATIENCE, || {
-        let refused = aws(&fleet, 1, &brief, &["describe-load-balancers"]).expect("it ran before");
+    wait_for("the key expires with its user's access", PATIENCE, || {
+        let refused = aws(&fleet, 1, &brief, &["describe-load-balancers"]).expect("the AWS CLI is installed");
         let words = ["(ExpiredToken)", "hafleet elb key create"];
         let is_told = words.iter().all(|word| refused.stderr.contains(word));
         is_told.then_some(()).ok_or(refused)
@@ -186,7 +186,7 @@ fn the_aws_command_and_people_see_the_same() {
     let lost = "are refused from then on";
     assert_eq!(Terminal::answered(&client, &remove, lost, "n\n"), Some(3));
     client.run(&remove).expect_code(0);
-    let refused = aws(&fleet, 1, &key, &["describe-load-balancers"]).expect("it ran before");
+    let refused = aws(&fleet, 1, &key, &["describe-load-balancers"]).expect("the AWS CLI is installed");
     assert!(refused.stderr.contains("InvalidClientTokenId"), "{refused}");
 }
 
@@ -210,8 +210,8 @@ fn no_program_leads_clients_to_an_agent_or_to_loopback() {
         let why = ": give that of an application";
         left_out.any(|item| item.what == "s6666" && item.why.ends_with(why))
     };
-    fleet.wait_sources(2, "the refused server is told", refused);
-    wait_for("status tells it too", PATIENCE, || {
+    fleet.wait_sources(2, "the rejected server is reported", refused);
+    wait_for("the status reports it too", PATIENCE, || {
         let status = fleet.client().run(&["status"]).stdout;
         let is_told = status.contains("s6666") && status.contains("127.0.0.11:6666");
         is_told.then_some(()).ok_or(status)
@@ -240,7 +240,7 @@ fn no_program_leads_clients_to_an_agent_or_to_loopback() {
     };
     created.expect_code(0);
     create("bad", 8082, 6666)
-        .expect("it ran before")
+        .expect("the AWS CLI is installed")
         .expect_code(0);
     let register = |name: &str, instance: &str| {
         let arguments = [
@@ -250,7 +250,7 @@ fn no_program_leads_clients_to_an_agent_or_to_loopback() {
             "--instances",
             instance,
         ];
-        aws(&fleet, 2, &key, &arguments).expect("it ran before")
+        aws(&fleet, 2, &key, &arguments).expect("the AWS CLI is installed")
     };
     for (name, instance, words) in [
         (
@@ -287,7 +287,7 @@ fn no_program_leads_clients_to_an_agent_or_to_loopback() {
         "shop",
     ];
     aws(&fleet, 3, &key, &wait)
-        .expect("it ran before")
+        .expect("the AWS CLI is installed")
         .expect_code(0);
     for number in fleet.numbers() {
         fleet.assert_served_from(number, &servers);
@@ -330,7 +330,7 @@ fn access_logs_are_for_few_and_miss_nothing_while_an_agent_is_away() {
     wait_logged("before");
     // What is written and not yet noted so is written again.
     let mark = node.settings().home.join("data/access-logs");
-    wait_until("it is noted how far the log goes", PATIENCE, || {
+    wait_until("the log position is persisted", PATIENCE, || {
         fs::metadata(&mark).is_ok_and(|mark| mark.len() > 0)
     });
     fleet.kill_agent(1);

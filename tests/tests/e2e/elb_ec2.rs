@@ -47,7 +47,7 @@ fn an_instance_is_taken_where_ec2_is_silent_and_status_says_so() {
     assert!(refused.stderr.contains("(InvalidInstance)"), "{refused}");
     cloud.break_down();
     register(&key, "i-00000000000000002").expect_code(0);
-    wait_for("status names what does not answer", PATIENCE, || {
+    wait_for("the status names the failing source", PATIENCE, || {
         let status = fleet.client().run(&["status"]).stdout;
         let is_told = status.contains("instance-id=i-00000000000000002");
         is_told.then_some(()).ok_or(status)

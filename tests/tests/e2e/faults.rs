@@ -6,7 +6,7 @@ use hafleet_tests::{Fleet, wait_for};
 
 /// Applies `spec` through the nodes `numbers` as soon as they take it.
 fn apply_when_possible(fleet: &Fleet, numbers: &[usize], spec: &str) -> String {
-    wait_for("a write is taken", PATIENCE, || {
+    wait_for("the write is accepted", PATIENCE, || {
         let finished = fleet.client_as("ada", numbers).apply(spec, &[]);
         if finished.code == Some(0) {
             Ok(written(&finished))
@@ -32,7 +32,7 @@ fn a_minority_refuses_writes_unless_forced() {
     let rest = fleet.but(&[alone]);
     fleet.cut(alone);
     let client = fleet.client_of(alone);
-    let refused = wait_for("a minority knows that it is one", PATIENCE, || {
+    let refused = wait_for("the isolated node detects the loss of quorum", PATIENCE, || {
         let finished = client.apply(&fleet.spec("refused"), &[]);
         if finished.code == Some(3) {
             Ok(finished)
@@ -44,7 +44,7 @@ fn a_minority_refuses_writes_unless_forced() {
     assert_eq!(
         history(&fleet, alone).revisions.len(),
         1,
-        "the refused write is nowhere"
+        "the rejected write must not be stored"
     );
     fleet.assert_serves(alone, "first");
 

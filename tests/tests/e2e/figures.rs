@@ -84,7 +84,7 @@ fn told(fleet: &Fleet, vic: &Path, statsd: &Statsd) -> Told {
     let detail: v1::NodeDetail = serde_json::from_value(detail).unwrap_or_default();
     let connections = detail
         .connections()
-        .map(|count| f64::from(u32::try_from(count).expect("few")));
+        .map(|count| f64::from(u32::try_from(count).expect("a small count")));
     let metrics = page(fleet, vic, "metrics");
     let metric = |name: &str| {
         number(
@@ -140,7 +140,7 @@ fn every_place_says_the_same_over_a_reload() {
     fleet.wait_converged(&fleet.apply(1, &spec(&fleet, "first")));
 
     let [web, plain] = PORTS;
-    let ask = |number, port, path| client(&fleet, number, port, path).expect("an answer");
+    let ask = |number, port, path| client(&fleet, number, port, path).expect("a response");
     let old: Vec<_> = (0..3).map(|_| ask(1, plain, "/")).collect();
     for _ in 0..30 {
         ask(1, web, "/app");
@@ -158,10 +158,10 @@ fn every_place_says_the_same_over_a_reload() {
             .outside()
             .run(|| TcpStream::connect(target))
             .expect("HAProxy listens");
-        stream.set_read_timeout(Some(PATIENCE)).expect("a time");
+        stream.set_read_timeout(Some(PATIENCE)).expect("a valid timeout");
         stream
             .write_all(b"GET /never HTTP/1.1\r\nHost: n1\r\nConnection: close\r\n\r\n")
-            .expect("it is sent");
+            .expect("the request is sent");
         stream
     };
     let under_way: Vec<_> = (0..4).map(|_| begin()).collect();
@@ -174,12 +174,12 @@ fn every_place_says_the_same_over_a_reload() {
     // The process from before the reload answers these.
     for mut stream in under_way {
         let mut answer = String::new();
-        stream.read_to_string(&mut answer).expect("an answer");
+        stream.read_to_string(&mut answer).expect("a response");
         assert!(answer.starts_with("HTTP/1.1 504"), "{answer}");
     }
 
     let right = [5.0, 49.0, 14.0];
-    wait_for("all places say the same", PATIENCE, || {
+    wait_for("all interfaces agree", PATIENCE, || {
         let told = told(&fleet, &vic, &statsd);
         let is_right = |(_, figures): &(_, [Option<f64>; 3])| {
             let figures = figures.iter().zip(right);
@@ -217,7 +217,7 @@ fn the_sums_of_the_dashboard_are_those_of_its_rows() {
     let vic = fleet.authority().person("vic", "viewer");
     let _server = fleet.start_servers([8101]);
     fleet.wait_converged(&fleet.apply(1, &spec(&fleet, "first")));
-    wait_for("all nodes have told what they did", PATIENCE, || {
+    wait_for("all nodes have reported traffic", PATIENCE, || {
         for number in fleet.numbers() {
             for _ in 0..5 * number {
                 // Whether a page has them is asked below.
@@ -229,14 +229,14 @@ fn the_sums_of_the_dashboard_are_those_of_its_rows() {
         let rows: Option<Vec<_>> = ["n1", "n2", "n3"].iter().map(|id| row(&page, id)).collect();
         let rows = rows.filter(|rows| rows.iter().all(|[_, _, errors]| *errors > 0.0));
         let Some(rows) = rows else {
-            return Err("not all yet");
+            return Err("some nodes have not reported yet");
         };
         for (name, column) in [("Requests", 1), ("Errors", 2)] {
             let sum: f64 = rows.iter().map(|row| row[column]).sum();
-            let shown = number(&page, &format!("{name} <b>")).expect("a figure");
+            let shown = number(&page, &format!("{name} <b>")).expect("a total");
             // From 10 on it has no decimals.
             let half = if sum < 10.0 { 0.051 } else { 0.51 };
-            assert!((sum - shown).abs() < half, "{name}: {shown} above {rows:?}");
+            assert!((sum - shown).abs() < half, "{name}: total {shown} does not match {rows:?}");
             assert!(rows.iter().all(|row| row[1] >= row[2]), "{rows:?}");
         }
         Ok(())

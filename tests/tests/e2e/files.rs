@@ -36,7 +36,7 @@ impl<'f> Kept<'f> {
     fn path(&self, name: &str) -> String {
         let path = self.directory.join(name);
         path.to_str()
-            .expect("a path of plain characters")
+            .expect("a UTF-8 path")
             .to_owned()
     }
 
@@ -120,7 +120,7 @@ fn a_node_that_was_away_and_a_new_one_have_the_files() {
     let node = fleet.node(away);
     node.terminate_agent();
     node.haproxy().kill();
-    fs::remove_dir_all(node.settings().data()).expect("its data goes");
+    fs::remove_dir_all(node.settings().data()).expect("the data directory is removed");
     node.start_agent();
     fleet.wait_converged(&revision);
     fleet.wait_served("second");
@@ -182,7 +182,7 @@ fn what_is_no_file_of_a_spec_is_refused_with_the_remedy() {
     let key = fleet
         .scratch()
         .file("a.pem", "-----BEGIN PRIVATE KEY-----\nx\n");
-    let key = key.to_str().expect("a path of plain characters");
+    let key = key.to_str().expect("a UTF-8 path");
     let refused = client.run(&["file", "put", "a.pem", key]);
     refused.expect_refusal(2, &["hafleet certificate put"]);
     kept.with("first");
@@ -221,7 +221,7 @@ fn a_fleet_with_an_agent_that_knows_no_files_refuses_them() {
     refused.expect_complaint(&[fleet.node(old).id(), "upgrade"]);
     upgrade(old);
     fleet.wait_formed();
-    wait_until("the fleet takes files", PATIENCE, || {
+    wait_until("the fleet accepts files", PATIENCE, || {
         apply().code == Some(0)
     });
     fleet.wait_served("first");

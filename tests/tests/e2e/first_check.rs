@@ -2,7 +2,7 @@
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "an instance takes its time to start"
+    reason = "simulates the boot time of an instance"
 )]
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -24,7 +24,7 @@ const PORTS: (u16, u16) = (8080, 8101);
 
 /// Does `action` with the command of AWS, as people do who replace an instance.
 fn aws(fleet: &Fleet, key: &Key, action: &str, instance: Option<Ipv4Addr>, more: &[&str]) {
-    let program = python().expect("Python, as was seen before");
+    let program = python().expect("Python is installed");
     let mut command = Command::new(program.with_file_name("aws"));
     command.arg("elb").args(action.split(' '));
     command.args(["--load-balancer-name", "shop"]).args(more);
@@ -93,7 +93,7 @@ fn an_instance_that_takes_long_to_start_costs_no_request() {
             Backend::start(&machine, (new, instances).into(), "new")
         });
         aws(&fleet, &key, "wait instance-in-service", Some(new), &[]);
-        assert!(starting.is_finished(), "in service before it answers");
+        assert!(starting.is_finished(), "the instance was in service before it responded");
         starting.join().expect("the new instance starts")
     });
     aws(
@@ -104,7 +104,7 @@ fn an_instance_that_takes_long_to_start_costs_no_request() {
         &[],
     );
     for target in &targets {
-        wait_for("the new instance alone serves", PATIENCE, || {
+        wait_for("only the new instance serves", PATIENCE, || {
             let answer = ask_from(fleet.outside(), *target, PATIENCE);
             match answer {
                 Ok(answer) if answer.body.ends_with("new") => Ok(()),

@@ -15,7 +15,7 @@ const GENERATIONS: usize = 2;
 #[track_caller]
 fn wait_settled(fleet: &Fleet, there: &[usize]) {
     for number in there {
-        wait_for("all are there and count", PATIENCE, || {
+        wait_for("the membership has settled", PATIENCE, || {
             let status = fleet.status_of(*number)?;
             let is_settled = status.nodes.len() == there.len()
                 && status.unmet_seeds.is_empty()
@@ -59,7 +59,7 @@ fn all_machines_are_replaced_again_and_again_and_each_write_is_taken() {
         let old = there.remove(0);
         fleet.node(next).start_agent();
         there.push(next);
-        wait_for("the new one knows who leads", PATIENCE, || {
+        wait_for("the new node knows the leader", PATIENCE, || {
             let status = fleet.status_of(next)?;
             let leadership = status.leadership.as_ref();
             let is_led = leadership.is_some_and(|leadership| !leadership.leader.is_empty());
@@ -69,7 +69,7 @@ fn all_machines_are_replaced_again_and_again_and_each_write_is_taken() {
         let id = fleet.node(old).id();
         let left = fleet.client_of(next).run(&["node", "leave", id, "--now"]);
         left.expect_code(0);
-        wait_until("its agent ends", PATIENCE, || !fleet.node(old).has_agent());
+        wait_until("the old agent exits", PATIENCE, || !fleet.node(old).has_agent());
         write(next);
         // As an upgrade does; the leader's turn comes too, and the last that came leads one day.
         if is_long() || next == SIZE * GENERATIONS {

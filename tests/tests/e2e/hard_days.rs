@@ -9,7 +9,7 @@ use hafleet_tests::{Fleet, disk, wait_for};
 
 /// Waits until `number` tells of a problem of this kind, or of none.
 fn wait_told(fleet: &Fleet, number: usize, kind: &str, is_there: bool) {
-    wait_for(&format!("{kind} is told: {is_there}"), PATIENCE, || {
+    wait_for(&format!("{kind} is reported: {is_there}"), PATIENCE, || {
         let status = fleet.status_of(number)?;
         let told: Vec<_> = status.problems.into_iter().map(|one| one.id).collect();
         match told.iter().any(|known| known == kind) == is_there {
@@ -133,7 +133,7 @@ fn a_leader_whose_disk_hangs_leaves_leading_to_others() {
     // It hangs while the agent writes files, also those of HAProxy.
     fleet.apply(leader, &fleet.spec("amid"));
     let hanging = disk::hang(&data);
-    wait_for("another leads", Duration::from_secs(30), || {
+    wait_for("another node leads", Duration::from_secs(30), || {
         let status = fleet.status_of(others[0])?;
         let leads = status.leadership.unwrap_or_default().leader;
         match leads.is_empty() || leads == format!("n{leader}") {

@@ -66,7 +66,7 @@ fn a_gate_goes_also_after_the_network_that_it_is_in() {
         gone.send(())
     });
     let limit = Duration::from_secs(20);
-    assert!(wait.recv_timeout(limit).is_ok(), "it does not go");
+    assert!(wait.recv_timeout(limit).is_ok(), "dropping the gate hangs");
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn a_plain_haproxy_passes_requests_on() {
     let file = scratch.file("haproxy.cfg", &configuration);
     let mut command = Command::new("haproxy");
     other.output(command.arg("-D").arg("-f").arg(file).stderr(Stdio::null()));
-    wait_until("HAProxy answers", Duration::from_secs(5), || {
+    wait_until("HAProxy responds", Duration::from_secs(5), || {
         ask_once(&one, (OTHER, 8080).into()).as_deref() == Ok("here")
     });
     assert_eq!(other.processes().len(), 1);

@@ -74,7 +74,7 @@ fn a_spec_that_takes_a_backend_down_fails_and_goes_back() {
         "{bad}"
     );
     // HAProxy does not tell the words of a check while the next one is under way.
-    wait_for("the status of a backend that is down", PATIENCE, || {
+    wait_for("the status reports the backend as down", PATIENCE, || {
         let status = client.run(&["status"]).expect_code(0).stdout;
         let words = ["clients notice 1 problem", "Connection refused"];
         let is_told = words.iter().all(|words| status.contains(words));
@@ -122,7 +122,7 @@ fn prometheus_scrapes_a_fleet_and_sees_what_is_wrong() {
     assert_eq!(status_of(&fleet, 1, "/live"), "200");
     assert_eq!(status_of(&fleet, 2, "/ready"), "200");
     client.run(&["node", "drain", "n2"]).expect_code(0);
-    wait_for("n2 takes no clients", PATIENCE, || {
+    wait_for("n2 is no longer ready", PATIENCE, || {
         match status_of(&fleet, 2, "/ready") {
             status if status == "503" => Ok(()),
             other => Err(other),
@@ -132,26 +132,26 @@ fn prometheus_scrapes_a_fleet_and_sees_what_is_wrong() {
     let prometheus = Prometheus::start(&fleet, Pace::Delivered);
     let wait = |what: &str, expression: &str, count| prometheus.wait(what, expression, count);
     wait("all agents are scraped", "up == 1", 3);
-    wait("one leads", "hafleet_is_leader == 1", 1);
+    wait("there is one leader", "hafleet_is_leader == 1", 1);
     wait(
-        "HAProxy's own figures",
+        "HAProxy metrics are exported",
         "haproxy_backend_active_servers{proxy=\"app\"} == 1",
         3,
     );
     assert!(prometheus.series("hafleet_problem").is_empty());
     client.apply(&checked(&fleet, 8199), &[]).expect_code(0);
     wait(
-        "the fleet tells once",
+        "the problem is reported once",
         "hafleet_problem{id=\"backend-down\"}",
         1,
     );
     wait(
-        "the rule sees it",
+        "the alert is active",
         "ALERTS{alertname=\"HafleetBackendDown\"}",
         1,
     );
     fleet.kill_agent(3);
-    wait("a dead node", "hafleet_problem{id=\"node-silent\"}", 1);
+    wait("the dead node is reported", "hafleet_problem{id=\"node-silent\"}", 1);
 }
 
 /// The series on a page of figures, each with its sorted labels but `fleet` and `node`; those without a number are left out.
@@ -209,7 +209,7 @@ fn spans(file: &Path) -> Vec<Span> {
         let bytes = (0..line.len()).step_by(2);
         let bytes = bytes.map(|at| u8::from_str_radix(&line[at..at + 2], 16).expect("hex"));
         let bytes: Vec<_> = bytes.collect();
-        ExportTraceServiceRequest::decode(&*bytes).expect("a message of OTLP")
+        ExportTraceServiceRequest::decode(&*bytes).expect("an OTLP message")
     });
     let scopes = lines.flat_map(|message| message.resource_spans);
     let scopes = scopes.flat_map(|resource| resource.scope_spans);
@@ -240,7 +240,7 @@ fn one_apply_is_one_trace_over_all_nodes() {
         assert!(explained.stdout.contains(words), "{explained}");
     }
     // A collector that is away delays nothing, and gets everything once it is there.
-    wait_for("the fleet says so", PATIENCE, || {
+    wait_for("the export failure is reported", PATIENCE, || {
         let status = client.run(&["status"]);
         match status.stdout.contains("cannot send its traces") {
             true => Ok(()),
@@ -256,8 +256,8 @@ fn one_apply_is_one_trace_over_all_nodes() {
     let mut receiver = fleet.outside().spawn(&mut receiver);
     let trace = client.run(&["spec", "explain", "--output", "json"]);
     let trace: Value = trace.expect_code(0).json();
-    let trace_id = trace["trace_id"].as_str().expect("an id");
-    let spans = wait_for("all nodes have sent theirs", PATIENCE, || {
+    let trace_id = trace["trace_id"].as_str().expect("a trace ID");
+    let spans = wait_for("all nodes have sent their spans", PATIENCE, || {
         let spans = spans(&file);
         let applies = spans.iter().filter(|span| span.name == "apply spec");
         match applies.count() {
@@ -266,7 +266,7 @@ fn one_apply_is_one_trace_over_all_nodes() {
         }
     });
     let root = spans.iter().find(|span| span.parent_span_id.is_empty());
-    let root = root.expect("the leader's");
+    let root = root.expect("the leader's root span");
     assert_eq!(root.name, "write spec");
     for span in &spans {
         let id: String = span.trace_id.iter().map(|b| format!("{b:02x}")).collect();
@@ -277,7 +277,7 @@ fn one_apply_is_one_trace_over_all_nodes() {
     }
     let audit = client.run(&["audit", "--output", "json"]).expect_code(0);
     assert!(audit.stdout.contains(trace_id), "{audit}");
-    receiver.kill().expect("it runs");
+    receiver.kill().expect("the receiver is running");
     receiver.wait().expect("a child can be waited for");
 }
 

@@ -36,15 +36,15 @@ fn that_a_node_leaves_counts_from_that_node_alone() {
     let generation = known(&fleet, leader, LIAR).generation;
     for asked in fleet.numbers() {
         let refused = person.leaves(fleet.node(asked), generation, None);
-        let refused = refused.expect_err("a person does not leave");
+        let refused = refused.expect_err("a user cannot announce a leave");
         assert_eq!(refused.code(), Code::PermissionDenied, "{refused}");
     }
     // As an agent of 0.2.0 hands on that call of a person, while its node does not leave.
     let node = Stranger::new(fleet.node(LIAR), &fleet.node(LIAR).settings().identity);
     let refused = node.leaves(fleet.node(leader), generation, Some(&operator));
-    let refused = refused.expect_err("it stays");
+    let refused = refused.expect_err("the node is not leaving");
     assert!(refused.message().contains("has not said"), "{refused}");
-    let status = fleet.status_of(leader).expect("it answers");
+    let status = fleet.status_of(leader).expect("the agent responds");
     assert!(status.removed.is_empty(), "{status:#?}");
 
     // As it hands that on when its node leaves: before that, it has said that it leads no more.
@@ -56,7 +56,7 @@ fn that_a_node_leaves_counts_from_that_node_alone() {
     tell(&fleet, leader, &unfit);
     let left = node.leaves(fleet.node(leader), generation, Some(&operator));
     assert!(left.is_ok(), "{left:?}");
-    let status = fleet.status_of(leader).expect("it answers");
+    let status = fleet.status_of(leader).expect("the agent responds");
     assert_eq!(status.removed[0].node_id, fleet.node(LIAR).id());
 }
 
@@ -66,15 +66,15 @@ fn node(status: &v1::FleetStatus, id: &str) -> Option<v1::NodeStatus> {
 
 /// What node `hearer` knows of node `number`.
 fn known(fleet: &Fleet, hearer: usize, number: usize) -> v1::NodeStatus {
-    let status = fleet.status_of(hearer).expect("it answers");
-    node(&status, fleet.node(number).id()).expect("it is known")
+    let status = fleet.status_of(hearer).expect("the agent responds");
+    node(&status, fleet.node(number).id()).expect("the node is a member")
 }
 
 /// Waits until node `hearer` knows node `number` as the live run after `generation`, without a lie about it.
 #[track_caller]
 fn wait_heard_again(fleet: &Fleet, hearer: usize, number: usize, generation: u64) {
     let id = fleet.node(number).id();
-    wait_for("a node is heard again", PATIENCE, || {
+    wait_for("the victim has recovered", PATIENCE, || {
         let status = fleet.status_of(hearer)?;
         let is_heard = node(&status, id).is_some_and(|node| {
             node.liveness() == Liveness::Live
@@ -110,7 +110,7 @@ fn lies_about_other_nodes_fell_nobody_and_are_over_when_those_start_again() {
             (first, ""),
             "{seen:#?}"
         );
-        let status = fleet.status_of(number).expect("it answers");
+        let status = fleet.status_of(number).expect("the agent responds");
         let term = status.leadership.clone().unwrap_or_default().term;
         assert!(term < 4_000_000, "{status:#?}");
     }
