@@ -1,4 +1,4 @@
-//! Servers that are found: they come and go without a reload, and nothing that fails takes one away.
+//! Service discovery: servers are added and removed without a reload, and no failure removes a server.
 
 use hafleet_api::v1;
 use hafleet_tests::backend::Backend;
@@ -13,13 +13,14 @@ fn addresses(servers: &[Backend]) -> impl Iterator<Item = std::net::SocketAddr> 
     servers.iter().map(Backend::address)
 }
 
-/// A fleet of three that serves from four listed servers.
-fn found(lines: &[&str]) -> (Fleet, List, Vec<Backend>) {
+/// Starts a three-node fleet that discovers four servers from a file. `discovery_settings` are extra lines for the
+/// spec.
+fn found(discovery_settings: &[&str]) -> (Fleet, List, Vec<Backend>) {
     let fleet = Fleet::builder().start();
     let servers = fleet.start_servers(8101..8105);
     let list = List::new(fleet.scratch());
     list.write(addresses(&servers));
-    fleet.apply(1, &list.spec(lines));
+    fleet.apply(1, &list.spec(discovery_settings));
     fleet.wait_served_from(&fleet.numbers(), &servers);
     (fleet, list, servers)
 }
@@ -29,16 +30,16 @@ fn haproxies(fleet: &Fleet) -> Vec<Process> {
     numbers.map(|number| fleet.node(number).haproxy()).collect()
 }
 
-/// Waits until all nodes have the endpoints of one revision.
+/// Waits until all nodes have the endpoints revision that `revision` returns.
 #[track_caller]
 fn wait_all_have(fleet: &Fleet, revision: impl Fn() -> String) {
     wait_for("all nodes have the same revision", PATIENCE, || {
         let (numbers, revision) = (fleet.numbers().into_iter(), revision());
-        let held: Vec<_> = numbers.map(|number| fleet.endpoints(number)).collect();
-        let is_one = held.iter().all(|held| *held == revision);
-        is_one
+        let stored: Vec<_> = numbers.map(|number| fleet.endpoints(number)).collect();
+        let all_match = stored.iter().all(|stored| *stored == revision);
+        all_match
             .then_some(())
-            .ok_or(format!("{held:?}, not {revision}"))
+            .ok_or(format!("{stored:?}, not {revision}"))
     });
 }
 
@@ -55,7 +56,7 @@ fn backend(sources: &v1::ListSourcesResponse) -> v1::BackendStatus {
 
 #[test]
 #[ignore = "needs root"]
-fn a_server_that_appears_is_served_by_all_nodes_without_a_reload() {
+fn discovered_server_reaches_all_nodes_without_a_reload() {
     let (fleet, list, mut servers) = found(&[]);
     let before = haproxies(&fleet);
     let load = load(&fleet);
@@ -63,20 +64,20 @@ fn a_server_that_appears_is_served_by_all_nodes_without_a_reload() {
     list.write(addresses(&servers));
     fleet.wait_served_from(&fleet.numbers(), &servers);
 
-    // Two of six go, which is not so many that it could be a fault.
+    // Removing two of six servers stays below the threshold of the shrink guard.
     list.write(addresses(&servers).skip(2));
     fleet.wait_served_from(&fleet.numbers(), &servers[2..]);
     load.stop_whole();
     assert_eq!(haproxies(&fleet), before, "HAProxy must not reload");
 
-    // Everybody sees that all nodes have it, and what a node has is what is rendered for it.
+    // The status shows that all nodes have applied the endpoints, and `render` and `plan` agree with it.
     wait_for("all nodes report the latest endpoints", PATIENCE, || {
         let status = fleet.status_of(2)?;
         let newest = status.endpoints.clone().unwrap_or_default().revision;
         let state = |node: &v1::NodeStatus| node.endpoints.clone().unwrap_or_default();
-        let has_it = |node: &v1::NodeStatus| state(node).applied_revision == newest;
-        let is_all = !newest.is_empty() && status.nodes.iter().all(has_it);
-        is_all.then_some(()).ok_or_else(|| format!("{status:#?}"))
+        let is_current = |node: &v1::NodeStatus| state(node).applied_revision == newest;
+        let all_current = !newest.is_empty() && status.nodes.iter().all(is_current);
+        all_current.then_some(()).ok_or_else(|| format!("{status:#?}"))
     });
     let spec = fleet.scratch().file("spec.yaml", &list.spec(&[]));
     let spec = spec.to_str().expect("a UTF-8 path");
@@ -90,33 +91,33 @@ fn a_server_that_appears_is_served_by_all_nodes_without_a_reload() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_server_on_loopback_needs_a_persons_word_and_one_from_before_stays() {
+fn loopback_server_needs_opt_in_unless_already_present() {
     let fleet = Fleet::builder().nodes(1).start();
     let mut servers = fleet.start_servers([8101]);
-    let own = "127.0.0.1:8102".parse().expect("an address");
-    let here = Backend::start(fleet.node(1).namespace(), own, "s8102");
+    let loopback = "127.0.0.1:8102".parse().expect("an address");
+    let local_server = Backend::start(fleet.node(1).namespace(), loopback, "s8102");
     let list = List::new(fleet.scratch());
-    list.write([servers[0].address(), own]);
-    let unsaid = list.spec(&[]);
-    let said = unsaid.replace(".json }", ".json, loopback: true }");
-    let is_refused = |sources: &v1::ListSourcesResponse| {
-        let mut left_out = sources.sources.iter().flat_map(|source| &source.left_out);
-        left_out.any(|item| item.what == "s8102" && item.why.contains("write `loopback: true`"))
+    list.write([servers[0].address(), loopback]);
+    let default_spec = list.spec(&[]);
+    let opt_in_spec = default_spec.replace(".json }", ".json, loopback: true }");
+    let is_rejected = |sources: &v1::ListSourcesResponse| {
+        let mut skipped = sources.sources.iter().flat_map(|source| &source.left_out);
+        skipped.any(|item| item.what == "s8102" && item.why.contains("write `loopback: true`"))
     };
-    fleet.apply(1, &unsaid);
-    fleet.wait_sources(1, "the server is rejected with a remedy", is_refused);
+    fleet.apply(1, &default_spec);
+    fleet.wait_sources(1, "the server is rejected with a remedy", is_rejected);
     fleet.wait_served_from(&[1], &servers);
 
-    fleet.apply(1, &said);
-    servers.push(here);
+    fleet.apply(1, &opt_in_spec);
+    servers.push(local_server);
     fleet.wait_served_from(&[1], &servers);
-    // So it is in a fleet that had it before anybody was asked for a word.
-    fleet.apply(1, &unsaid);
+    // This is the state of a fleet that had the server before the opt-in was required.
+    fleet.apply(1, &default_spec);
     for command in [&["status"][..], &["check", "security"]] {
         wait_for("the retained server is reported", PATIENCE, || {
-            let told = fleet.client().run(command);
-            let is_told = told.stdout.contains("on loopback") && told.stdout.contains("s8102");
-            is_told.then_some(()).ok_or(told.to_string())
+            let output = fleet.client().run(command);
+            let is_reported = output.stdout.contains("on loopback") && output.stdout.contains("s8102");
+            is_reported.then_some(()).ok_or(output.to_string())
         });
     }
     fleet.assert_served_from(1, &servers);
@@ -124,13 +125,13 @@ fn a_server_on_loopback_needs_a_persons_word_and_one_from_before_stays() {
     list.write([servers[0].address()]);
     fleet.wait_served_from(&[1], &servers[..1]);
     list.write(addresses(&servers));
-    fleet.wait_sources(1, "the server is rejected when it reappears", is_refused);
+    fleet.wait_sources(1, "the server is rejected when it reappears", is_rejected);
     fleet.assert_served_from(1, &servers[..1]);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_new_leader_goes_on_where_the_last_one_was() {
+fn new_leader_resumes_discovery() {
     let (fleet, list, mut servers) = found(&[]);
     let (leader, before) = (fleet.leader(), fleet.endpoints(fleet.follower()));
     let load = load(&fleet);
@@ -138,8 +139,8 @@ fn a_new_leader_goes_on_where_the_last_one_was() {
     let next = fleet.leader();
     assert_ne!(next, leader);
     let sources = fleet.wait_sources(next, "the new leader polls the source", |sources| {
-        let answered = |source: &v1::SourceStatus| source.answered_at.is_some();
-        sources.sources.iter().all(answered) && !sources.sources.is_empty()
+        let has_responded = |source: &v1::SourceStatus| source.answered_at.is_some();
+        sources.sources.iter().all(has_responded) && !sources.sources.is_empty()
     });
     assert_eq!(sources.leader, fleet.node(next).id());
     assert_eq!(backend(&sources).servers, 4, "{sources:#?}");
@@ -156,7 +157,7 @@ fn a_new_leader_goes_on_where_the_last_one_was() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_source_that_fails_takes_nothing_away() {
+fn failing_source_removes_no_servers() {
     let (fleet, list, servers) = found(&[]);
     let follower = fleet.follower();
     let before = fleet.endpoints(follower);
@@ -171,11 +172,11 @@ fn a_source_that_fails_takes_nothing_away() {
     assert!(source.failing_since.is_some(), "{sources:#?}");
     assert_eq!((source.found, backend(&sources).servers), (4, 4));
     let table = fleet.client().run(&["sources"]).expect_code(0);
-    for words in ["file /", "fails since", "app", "as its sources say"] {
-        assert!(table.stdout.contains(words), "{words:?} is not in {table}");
+    for expected in ["file /", "fails since", "app", "as its sources say"] {
+        assert!(table.stdout.contains(expected), "{expected:?} is not in {table}");
     }
 
-    // Another leader, to whom the source never answered, keeps them too.
+    // A new leader also keeps the servers, although it has never had a response from the source.
     let leader = fleet.leader();
     fleet.kill_agent(leader);
     let next = fleet.leader();
@@ -198,7 +199,7 @@ fn a_source_that_fails_takes_nothing_away() {
 
 #[test]
 #[ignore = "needs root"]
-fn many_that_go_at_once_are_held_back_until_somebody_confirms() {
+fn mass_removal_is_held_until_approved() {
     let (fleet, list, servers) = found(&["shrink_confirm: 100000"]);
     let follower = fleet.follower();
     let before = fleet.endpoints(follower);
@@ -214,11 +215,11 @@ fn many_that_go_at_once_are_held_back_until_somebody_confirms() {
     }
     assert_eq!(fleet.endpoints(follower), before);
     let table = fleet.client().run(&["sources"]).expect_code(0);
-    for words in ["holds back 3", "hafleet source approve app"] {
-        assert!(table.stdout.contains(words), "{words:?} is not in {table}");
+    for expected in ["holds back 3", "hafleet source approve app"] {
+        assert!(table.stdout.contains(expected), "{expected:?} is not in {table}");
     }
 
-    // Those who may only look may not let it through; nor is anything let through of a backend that has no sources.
+    // Viewers cannot approve a removal, and a backend without sources has none to approve.
     fleet.authority().person("vera", "viewer");
     let vera = fleet.client_as("vera", &[follower]);
     let confirm = ["sources", "confirm", "app"];
@@ -231,25 +232,25 @@ fn many_that_go_at_once_are_held_back_until_somebody_confirms() {
 
     fleet.authority().person("olaf", "operator");
     let olaf = fleet.client_as("olaf", &[follower]);
-    let lost = "clients lose 3 of 4 servers of app: s8102, s8103, s8104";
-    assert_eq!(Terminal::answered(&olaf, &confirm, lost, "n\n"), Some(3));
-    // Who agrees to three has agreed to no fourth, which is held back meanwhile.
-    let going = |count: usize| {
+    let prompt = "clients lose 3 of 4 servers of app: s8102, s8103, s8104";
+    assert_eq!(Terminal::answered(&olaf, &confirm, prompt, "n\n"), Some(3));
+    // Approving three removals does not approve a fourth that is held while the prompt is open.
+    let wait_for_held = |count: usize| {
         fleet.wait_sources(follower, "the expected removals are held", move |sources| {
             backend(sources)
                 .held
                 .is_some_and(|held| held.going.len() == count)
         });
     };
-    let mut asked = Terminal::start(&olaf, 250, &confirm);
-    asked.wait_shown("[y/N]");
+    let mut terminal = Terminal::start(&olaf, 250, &confirm);
+    terminal.wait_shown("[y/N]");
     list.write([]);
-    going(4);
-    asked.press("y\n");
-    asked.wait_shown("4 servers of app would go now, and not these");
-    assert_eq!(asked.wait_ended().code(), Some(2));
+    wait_for_held(4);
+    terminal.press("y\n");
+    terminal.wait_shown("4 servers of app would go now, and not these");
+    assert_eq!(terminal.wait_ended().code(), Some(2));
     list.write(addresses(&servers[..1]));
-    going(3);
+    wait_for_held(3);
     let confirmed = olaf.run(&confirm).expect_code(0);
     assert!(confirmed.stdout.contains("s8102"), "{confirmed}");
     fleet.wait_served_from(&fleet.numbers(), &servers[..1]);
@@ -259,7 +260,7 @@ fn many_that_go_at_once_are_held_back_until_somebody_confirms() {
 
 #[test]
 #[ignore = "needs root"]
-fn the_last_one_goes_on_alone() {
+fn discovery_continues_on_the_last_agent() {
     let (fleet, list, mut servers) = found(&[]);
     let last = fleet.follower();
     for number in fleet.numbers() {
@@ -271,7 +272,7 @@ fn the_last_one_goes_on_alone() {
     servers.extend(fleet.start_servers(8105..8106));
     list.write(addresses(&servers));
     fleet.wait_served_from(&[last], &servers);
-    // Nobody tells the others, and they keep what they have.
+    // The nodes without an agent receive no update and keep their servers.
     for number in fleet.numbers() {
         if number != last {
             fleet.assert_served_from(number, &servers[..4]);
@@ -289,7 +290,7 @@ fn the_last_one_goes_on_alone() {
 
 #[test]
 #[ignore = "needs root"]
-fn agents_that_start_without_the_source_serve_what_was_found() {
+fn restarted_agents_serve_stored_endpoints_while_the_source_is_down() {
     let (fleet, list, servers) = found(&[]);
     for number in fleet.numbers() {
         fleet.kill_agent(number);
@@ -313,23 +314,23 @@ fn agents_that_start_without_the_source_serve_what_was_found() {
 
 #[test]
 #[ignore = "needs root"]
-fn sources_take_the_place_of_servers_and_of_other_sources_without_an_error() {
+fn switching_to_a_new_source_is_hitless() {
     let fleet = Fleet::builder().start();
     let servers = fleet.start_servers(8101..8105);
-    let (list, next) = (List::new(fleet.scratch()), List::new(fleet.scratch()));
+    let (list, next_list) = (List::new(fleet.scratch()), List::new(fleet.scratch()));
     let line = |server: &Backend| {
         let (address, port) = (server.address().ip(), server.address().port());
         format!("      - {{ name: s{port}, address: {address}, port: {port} }}\n")
     };
     let lines: String = servers[..2].iter().map(line).collect();
-    let written = list.spec(&[]);
-    let (before, _) = written.split_once("    sources:").expect("the spec has sources");
-    fleet.apply(1, &format!("{before}    servers:\n{lines}"));
+    let source_spec = list.spec(&[]);
+    let (spec_prefix, _) = source_spec.split_once("    sources:").expect("the spec has sources");
+    fleet.apply(1, &format!("{spec_prefix}    servers:\n{lines}"));
     fleet.wait_served_from(&fleet.numbers(), &servers[..2]);
 
     let load = load(&fleet);
-    // Nobody has written the list yet, as with a wrong path.
-    fleet.apply_everywhere(2, &written);
+    // The file does not exist yet, as if its path were wrong.
+    fleet.apply_everywhere(2, &source_spec);
     fleet.wait_sources(1, "the old servers stay", |sources| {
         backend(sources).servers == 2
     });
@@ -337,14 +338,14 @@ fn sources_take_the_place_of_servers_and_of_other_sources_without_an_error() {
     list.write(addresses(&servers[..3]));
     fleet.wait_served_from(&fleet.numbers(), &servers[..3]);
 
-    fleet.apply_everywhere(1, &next.spec(&[]));
+    fleet.apply_everywhere(1, &next_list.spec(&[]));
     fleet.assert_served_from(1, &servers[..3]);
-    next.write(addresses(&servers[1..]));
+    next_list.write(addresses(&servers[1..]));
     fleet.wait_served_from(&fleet.numbers(), &servers[1..]);
     load.stop_whole();
 
-    // Without any server there are only errors, and it is said so.
-    let empty = fleet.scratch().file("empty.yaml", before);
+    // A backend without servers can only return errors, and `apply` reports that.
+    let empty = fleet.scratch().file("empty.yaml", spec_prefix);
     let empty = empty.to_str().expect("a UTF-8 path");
     let applied = fleet.client().run(&["apply", empty, "--wait", "20s"]);
     let applied = applied.expect_code(1);
@@ -353,7 +354,7 @@ fn sources_take_the_place_of_servers_and_of_other_sources_without_an_error() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_spec_without_the_source_has_no_server_of_it() {
+fn removing_a_source_removes_its_servers() {
     let (fleet, list, _servers) = found(&[]);
     fleet.apply_everywhere(1, &fleet.spec("listed"));
     fleet.wait_served("listed");
@@ -366,17 +367,17 @@ fn a_spec_without_the_source_has_no_server_of_it() {
 
 #[test]
 #[ignore = "needs root"]
-fn two_halves_that_found_different_things_are_one_again() {
+fn endpoints_converge_after_a_partition() {
     let (fleet, list, mut servers) = found(&[]);
-    let alone = fleet.leader();
-    fleet.cut(alone);
-    let others = fleet.but(&[alone]);
+    let isolated = fleet.leader();
+    fleet.cut(isolated);
+    let others = fleet.but(&[isolated]);
     fleet.leader_among(&others);
     servers.extend(fleet.start_servers(8105..8106));
     list.write(addresses(&servers));
-    // Both sides have a leader, and both see the same list.
+    // Each side has a leader, and both leaders read the same file.
     fleet.wait_served_from(&fleet.numbers(), &servers);
-    fleet.heal(alone);
+    fleet.heal(isolated);
     fleet.wait_formed();
     wait_all_have(&fleet, || fleet.endpoints(1));
     for number in fleet.numbers() {
@@ -388,7 +389,7 @@ fn two_halves_that_found_different_things_are_one_again() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_leader_that_stood_still_undoes_nothing() {
+fn resumed_leader_does_not_revert_newer_endpoints() {
     let (fleet, list, mut servers) = found(&[]);
     let leader = fleet.leader();
     let others = fleet.but(&[leader]);
@@ -401,6 +402,6 @@ fn a_leader_that_stood_still_undoes_nothing() {
     fleet.go_on(leader);
     fleet.wait_served_from(&fleet.numbers(), &servers);
     fleet.wait_formed();
-    // What it wrote in the moment in which it woke gives way to what was written meanwhile.
+    // The revision written during the suspension wins over anything that the old leader wrote when it resumed.
     wait_all_have(&fleet, || newest.clone());
 }

@@ -1,4 +1,4 @@
-//! Servers and services out of a real etcd, in whole fleets.
+//! Discovery of servers and services from a real etcd.
 
 use std::net::TcpListener;
 
@@ -21,7 +21,7 @@ fn key(server: &Backend) -> String {
 
 #[test]
 #[ignore = "needs root"]
-fn a_key_is_a_server_on_all_nodes() {
+fn etcd_key_becomes_a_server_on_all_nodes() {
     let fleet = Fleet::builder().start();
     let etcd = start_etcd(&fleet);
     let servers = fleet.start_servers(8101..8105);
@@ -54,7 +54,7 @@ fn a_key_is_a_server_on_all_nodes() {
     assert_eq!(fleet.node(2).haproxy(), haproxy, "HAProxy must not reload");
 }
 
-/// A spec with services below `/haproxy`, and nothing of its own but the frontend `web`.
+/// Returns a spec that defines only the frontend `web` and discovers services under `/haproxy`.
 fn with_services(etcd: &Etcd<'_>) -> String {
     format!(
         "version: 1\ndiscovery:\n  poll_interval: 1s\n  etcd: {{ endpoints: ['{}'] }}\n  \
@@ -64,10 +64,10 @@ fn with_services(etcd: &Etcd<'_>) -> String {
     )
 }
 
-/// Puts a TCP service on `port` with one server.
+/// Registers a TCP service on `port` with one server.
 fn put_tcp(etcd: &Etcd<'_>, name: &str, port: u16, server: &Backend) {
     let put =
-        |part: &str, value: &str| etcd.put(&format!("/haproxy/tcp-services/{name}/{part}"), value);
+        |field: &str, value: &str| etcd.put(&format!("/haproxy/tcp-services/{name}/{field}"), value);
     put("upstreams/one", &server.address().to_string());
     put("internal_port", &server.address().port().to_string());
     put("external_port", &port.to_string());
@@ -75,11 +75,11 @@ fn put_tcp(etcd: &Etcd<'_>, name: &str, port: u16, server: &Backend) {
 
 #[test]
 #[ignore = "needs root"]
-fn a_service_is_a_route_and_a_port_that_a_node_cannot_have_stops_nothing_else() {
+fn services_are_routed_and_a_port_conflict_affects_only_that_port() {
     let fleet = Fleet::builder().start();
     let etcd = start_etcd(&fleet);
     let servers = fleet.start_servers(8101..8103);
-    // Requests of these tests name the node's own address as their host, so a path is what tells the service.
+    // Test requests use the node's address as their host, so the service is selected by path.
     etcd.put("/haproxy/services/shop/url_beg", "/");
     etcd.put("/haproxy/services/shop/port", "8101");
     etcd.put(
@@ -89,104 +89,104 @@ fn a_service_is_a_route_and_a_port_that_a_node_cannot_have_stops_nothing_else() 
     let revision = fleet.apply(1, &with_services(&etcd));
     fleet.wait_served_from(&fleet.numbers(), &servers[..1]);
 
-    // Node 2 has something else on the port of a new service: it goes without that port, and says so.
-    let taken = fleet.node(2).address();
-    let other = fleet
+    // Another process on node 2 uses the port of a new service. The node skips that port and reports the conflict.
+    let node_address = fleet.node(2).address();
+    let listener = fleet
         .node(2)
         .namespace()
-        .run(|| TcpListener::bind((taken, 9000)));
-    let other = other.expect("a free port");
+        .run(|| TcpListener::bind((node_address, 9000)));
+    let listener = listener.expect("a free port");
     put_tcp(&etcd, "db", 9000, &servers[1]);
-    let ask = |number: usize| {
+    let request = |number: usize| {
         let address = (fleet.node(number).address(), 9000).into();
-        let limit = std::time::Duration::from_secs(5);
-        hafleet_tests::request::ask_from(fleet.outside(), address, limit)
+        let timeout = std::time::Duration::from_secs(5);
+        hafleet_tests::request::ask_from(fleet.outside(), address, timeout)
     };
     for number in [1, 3] {
-        wait_for("the other nodes serve the port", PATIENCE, || match ask(number) {
-            Ok(answer) if answer.body == "s8102" => Ok(()),
-            answer => Err(format!("{answer:?}")),
+        wait_for("the other nodes serve the port", PATIENCE, || match request(number) {
+            Ok(response) if response.body == "s8102" => Ok(()),
+            response => Err(format!("{response:?}")),
         });
     }
-    let told = |is_told: bool| {
-        let what = format!("the port conflict is reported: {is_told}");
-        wait_for(&what, PATIENCE, || {
+    let wait_for_conflict = |should_exist: bool| {
+        let description = format!("the port conflict is reported: {should_exist}");
+        wait_for(&description, PATIENCE, || {
             let problems = fleet.status_of(1)?.problems;
-            let mut taken = problems.iter().filter(|one| one.id == "port-taken");
-            let is_it = taken.any(|one| one.node_ids == ["n2"] && one.cause.contains("9000"));
-            (is_it == is_told)
+            let mut conflicts = problems.iter().filter(|problem| problem.id == "port-taken");
+            let is_reported = conflicts.any(|problem| problem.node_ids == ["n2"] && problem.cause.contains("9000"));
+            (is_reported == should_exist)
                 .then_some(())
                 .ok_or(format!("{problems:#?}"))
         });
     };
-    told(true);
+    wait_for_conflict(true);
     fleet.assert_served_from(2, &servers[..1]);
 
-    // People can go on with the spec meanwhile, on all nodes.
+    // Spec changes still reach all nodes during the conflict.
     let next = fleet.apply(1, &format!("{}# once more\n", with_services(&etcd)));
     assert_ne!(next, revision);
     fleet.wait_converged(&next);
     fleet.assert_served_from(2, &servers[..1]);
 
-    drop(other);
-    wait_for("node 2 serves the port", PATIENCE, || match ask(2) {
-        Ok(answer) if answer.body == "s8102" => Ok(()),
-        answer => Err(format!("{answer:?}")),
+    drop(listener);
+    wait_for("node 2 serves the port", PATIENCE, || match request(2) {
+        Ok(response) if response.body == "s8102" => Ok(()),
+        response => Err(format!("{response:?}")),
     });
-    told(false);
+    wait_for_conflict(false);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_certificate_that_comes_with_a_service_is_the_fleets() {
+fn service_certificate_is_stored_in_the_fleet() {
     let fleet = Fleet::builder().start();
     let etcd = start_etcd(&fleet);
     let servers = fleet.start_servers(8101..8102);
-    let make = |directory: &str, name: &str| {
+    let generate = |directory: &str, name: &str| {
         Certificate::make(fleet.scratch().directory(directory), name, "ec:prime256v1")
     };
-    let own = fleet
+    let default_pem = fleet
         .scratch()
-        .file("www.pem", &make("own", "www.test").pem());
-    let own = own.display().to_string();
-    let put = fleet.client().run(&["certificate", "put", "www.pem", &own]);
+        .file("www.pem", &generate("own", "www.test").pem());
+    let default_pem = default_pem.display().to_string();
+    let put = fleet.client().run(&["certificate", "put", "www.pem", &default_pem]);
     put.expect_code(0);
     let bind = "binds: [{ address: node, port: 8080 }";
-    let secured =
+    let tls_binds =
         format!("{bind}, {{ address: node, port: 8443, tls: {{ certificates: [www.pem] }} }}");
-    let part = |name: &str, value: &str| etcd.put(&format!("/haproxy/services/shop/{name}"), value);
-    part("url_beg", "/");
-    part("port", "8101");
-    part("upstreams/one", &servers[0].address().to_string());
-    part("cert", &make("first", "first.test").pem());
-    fleet.apply(1, &with_services(&etcd).replace(bind, &secured));
+    let put_field = |name: &str, value: &str| etcd.put(&format!("/haproxy/services/shop/{name}"), value);
+    put_field("url_beg", "/");
+    put_field("port", "8101");
+    put_field("upstreams/one", &servers[0].address().to_string());
+    put_field("cert", &generate("first", "first.test").pem());
+    fleet.apply(1, &with_services(&etcd).replace(bind, &tls_binds));
     fleet.wait_served_from(&fleet.numbers(), &servers);
 
-    let names = || {
-        let list = ["certificate", "show", "etcd-shop.pem", "--output", "json"];
-        let finished = fleet.client_of(fleet.follower()).run(&list);
+    let show_certificate = || {
+        let args = ["certificate", "show", "etcd-shop.pem", "--output", "json"];
+        let finished = fleet.client_of(fleet.follower()).run(&args);
         match finished.code {
             Some(0) => Ok(finished.json::<v1::CertificateInfo>()),
             _ => Err(finished.to_string()),
         }
     };
-    let wait_named = |name: &str| {
+    let wait_for_name = |name: &str| {
         wait_for("the fleet has the certificate", PATIENCE, || {
-            let info = names()?;
-            let shown = info.certificate.clone().unwrap_or_default().names;
+            let info = show_certificate()?;
+            let subject_names = info.certificate.clone().unwrap_or_default().names;
             let is_used = info.used_by.iter().any(|user| user == "web");
-            match shown == [name] && is_used {
+            match subject_names == [name] && is_used {
                 true => Ok(()),
                 false => Err(format!("{info:?}")),
             }
         });
     };
-    wait_named("first.test");
+    wait_for_name("first.test");
     let haproxy = fleet.node(3).haproxy();
-    part("cert", &make("second", "second.test").pem());
-    wait_named("second.test");
+    put_field("cert", &generate("second", "second.test").pem());
+    wait_for_name("second.test");
 
-    part(
+    put_field(
         "cert",
         "-----BEGIN CERTIFICATE-----\nnonsense\n-----END CERTIFICATE-----\n",
     );
@@ -200,7 +200,7 @@ fn a_certificate_that_comes_with_a_service_is_the_fleets() {
         sources.sources[0].left_out[0].what.contains("shop"),
         "{sources:#?}"
     );
-    wait_named("second.test");
+    wait_for_name("second.test");
     fleet.assert_served_from(3, &servers);
     assert_eq!(fleet.node(3).haproxy(), haproxy, "HAProxy must not reload");
 }

@@ -1,4 +1,5 @@
-//! Instances and containers as servers, in whole fleets. What each source does by itself is tested where it is.
+//! Discovery of EC2 instances and Docker containers in a complete fleet. The `discovery` crate tests each source in
+//! isolation.
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -10,13 +11,13 @@ use hafleet_tests::backend::Backend;
 use hafleet_tests::docker::{CONTAINERS, Docker};
 use hafleet_tests::listed::spec_of;
 
-fn ip(words: &[&str]) -> Command {
+fn ip(args: &[&str]) -> Command {
     let mut command = Command::new("ip");
-    command.args(words);
+    command.args(args);
     command
 }
 
-/// An instance and what serves on it.
+/// Launches an emulated instance and starts a server on it. Returns the instance ID and the server.
 fn instance(fleet: &Fleet, cloud: &Cloud, group: &str, port: u16) -> (String, Backend) {
     let (id, address) = fleet.outside().run(|| {
         let id = cloud.add(group, &[("port", &port.to_string())]);
@@ -37,7 +38,7 @@ fn fails(sources: &v1::ListSourcesResponse) -> bool {
 
 #[test]
 #[ignore = "needs root"]
-fn instances_are_servers_and_an_ec2_that_fails_takes_none_away() {
+fn instances_are_discovered_and_survive_an_ec2_outage() {
     let (fleet, cloud) = Fleet::builder().start_beside_ec2();
     let group = fleet.outside().run(|| cloud.add_group("app"));
     let (ids, mut servers): (Vec<_>, Vec<_>) = (8101..8104)
@@ -71,7 +72,7 @@ fn instances_are_servers_and_an_ec2_that_fails_takes_none_away() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_load_balancer_has_the_instances_that_it_names_and_no_others_at_once() {
+fn replacing_elb_instances_takes_effect_immediately() {
     let (fleet, cloud) = Fleet::builder().start_beside_ec2();
     let group = fleet.outside().run(|| cloud.add_group("app"));
     let (first, old) = instance(&fleet, &cloud, &group, 8101);
@@ -83,42 +84,42 @@ fn a_load_balancer_has_the_instances_that_it_names_and_no_others_at_once() {
     };
     fleet.apply(1, &spec(&first, 8101));
     fleet.wait_served_from(&fleet.numbers(), &[old]);
-    // All that was there is gone, which discovery alone would not believe so soon.
-    let begun = std::time::Instant::now();
+    // This removes every previous server, which the shrink guard would delay for an ordinary source.
+    let started = std::time::Instant::now();
     fleet.apply(1, &spec(&second, 8102));
     fleet.wait_served_from(&fleet.numbers(), &[new]);
-    let took = begun.elapsed();
-    assert!(took.as_secs() < 8, "{took:?}");
+    let elapsed = started.elapsed();
+    assert!(elapsed.as_secs() < 8, "{elapsed:?}");
 }
 
-/// Whether the sources have so many containers of node `id`, which is not failing.
+/// Returns a predicate that holds when the source on node `id` is healthy and reports `count` containers.
 fn containers(id: &str, count: u32) -> impl Fn(&v1::ListSourcesResponse) -> bool {
     move |sources| {
-        let mut own = sources.sources.iter().filter(|source| source.node_id == id);
-        own.any(|source| source.found == count && source.error.is_empty())
+        let mut node_sources = sources.sources.iter().filter(|source| source.node_id == id);
+        node_sources.any(|source| source.found == count && source.error.is_empty())
     }
 }
 
 #[test]
 #[ignore = "needs root"]
-fn containers_of_a_node_are_servers_of_all_and_outlive_its_agent() {
+fn containers_serve_all_nodes_and_outlive_their_hosts_agent() {
     let mut fleet = Fleet::builder().start();
     let host = fleet.follower();
     let docker = match Docker::start(fleet.node(host).namespace()) {
         Ok(docker) => docker,
-        Err(why) => {
-            eprintln!("skipped: {why}");
+        Err(reason) => {
+            eprintln!("skipped: {reason}");
             return;
         }
     };
-    let part = format!("[docker]\nendpoint = {:?}", docker.endpoint());
-    fleet.node_mut(host).settings_mut().parts.push(part);
+    let docker_config = format!("[docker]\nendpoint = {:?}", docker.endpoint());
+    fleet.node_mut(host).settings_mut().parts.push(docker_config);
     fleet.restart(host);
     fleet.wait_formed();
     let gateway = fleet.node(host).address().to_string();
     for number in fleet.numbers().into_iter().filter(|number| *number != host) {
-        let way = ["route", "add", CONTAINERS, "via", &gateway];
-        fleet.node(number).namespace().output(&mut ip(&way));
+        let route = ["route", "add", CONTAINERS, "via", &gateway];
+        fleet.node(number).namespace().output(&mut ip(&route));
     }
     for name in ["s1", "s2"] {
         docker.run(name, &["hafleet.backend=app"]);
@@ -128,7 +129,7 @@ fn containers_of_a_node_are_servers_of_all_and_outlive_its_agent() {
     docker.run("s3", &["hafleet.backend=app"]);
     fleet.wait_answered_by(&fleet.numbers(), &["s1", "s2", "s3"]);
 
-    // The next leader is told of them, too; what it has not been told of yet stays.
+    // The host also reports its containers to a new leader, which keeps them until that report arrives.
     let (leader, before) = (fleet.leader(), fleet.endpoints(host));
     fleet.kill_agent(leader);
     let next = fleet.leader();
@@ -138,7 +139,7 @@ fn containers_of_a_node_are_servers_of_all_and_outlive_its_agent() {
     fleet.restart(leader);
     fleet.wait_formed();
 
-    // Nobody says that they are gone when only the agent is.
+    // The containers remain servers while their host's agent is down.
     fleet.kill_agent(host);
     let leader = fleet.leader();
     docker.remove("s3");

@@ -1,4 +1,4 @@
-//! Disks that break down while agents have their stores on them open.
+//! Disk failures under an agent's open store.
 
 use hafleet_tests::fault::{BrokenDisk, Fault};
 use hafleet_tests::fleet::{PATIENCE, written};
@@ -10,7 +10,7 @@ fn boxed(fault: impl Fault + 'static) -> Box<dyn Fault> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_disk_that_breaks_down_costs_neither_traffic_nor_writes() {
+fn disk_failure_loses_neither_traffic_nor_writes() {
     if !disk::can_mount_files() {
         return;
     }
@@ -22,10 +22,10 @@ fn a_disk_that_breaks_down_costs_neither_traffic_nor_writes() {
     ]);
 }
 
-/// Somebody leads on, since what a leader does for DNS and discovery needs no disk, and all serve.
+/// All nodes keep serving, and the fleet keeps a leader, because DNS publication and discovery need no disk.
 #[test]
 #[ignore = "needs root"]
-fn when_all_disks_break_down_at_once_somebody_leads_and_nothing_is_lost() {
+fn fleet_keeps_a_leader_when_all_disks_fail() {
     if !disk::can_mount_files() {
         return;
     }
@@ -39,8 +39,8 @@ fn when_all_disks_break_down_at_once_somebody_leads_and_nothing_is_lost() {
             .for_each(|number| disk::break_down(&data(number)));
         for number in fleet.numbers() {
             let drain = ["node", "drain", "n1", "-m", "a test", "--output", "json"];
-            let refused = fleet.client_of(number).run(&drain);
-            assert_ne!(refused.code, Some(0), "{refused}");
+            let rejected = fleet.client_of(number).run(&drain);
+            assert_ne!(rejected.code, Some(0), "{rejected}");
             fleet.node(number).wait_logged("Read-only file system");
         }
         fleet.leader();
@@ -53,10 +53,10 @@ fn when_all_disks_break_down_at_once_somebody_leads_and_nothing_is_lost() {
     verdict.assert_kept();
 }
 
-/// Nobody else could lead, so it does; and it takes no write that it could not keep.
+/// The only node remains the leader, but rejects writes that it cannot persist.
 #[test]
 #[ignore = "needs root"]
-fn who_is_alone_with_a_broken_disk_serves_refuses_writes_and_goes_on_when_it_is_mended() {
+fn single_node_serves_but_rejects_writes_until_its_disk_is_repaired() {
     if !disk::can_mount_files() {
         return;
     }
@@ -67,27 +67,27 @@ fn who_is_alone_with_a_broken_disk_serves_refuses_writes_and_goes_on_when_it_is_
     let path = data.display().to_string();
     disk::break_down(&data);
 
-    let refused = fleet.client().apply(&fleet.spec("second"), &[]);
-    assert_ne!(refused.code, Some(0), "{refused}");
-    refused.expect_complaint(&[&path, "Read-only file system", "mend it"]);
-    // What HAProxy need not be asked about comes as far as the store; the second time it is found closed.
+    let rejected = fleet.client().apply(&fleet.spec("second"), &[]);
+    assert_ne!(rejected.code, Some(0), "{rejected}");
+    rejected.expect_complaint(&[&path, "Read-only file system", "mend it"]);
+    // A drain needs no HAProxy validation, so it reaches the store. The second attempt finds the store closed.
     for _ in 0..2 {
         let drain = ["node", "drain", "n1", "-m", "a test", "--output", "json"];
-        let refused = fleet.client().run(&drain);
-        assert_ne!(refused.code, Some(0), "{refused}");
-        refused.expect_complaint(&[&path, "Read-only file system", "mend it"]);
+        let rejected = fleet.client().run(&drain);
+        assert_ne!(rejected.code, Some(0), "{rejected}");
+        rejected.expect_complaint(&[&path, "Read-only file system", "mend it"]);
     }
     fleet.assert_serves(1, "first");
     assert_eq!(fleet.current(1), revision);
     let shown = fleet.client().run(&["spec", "get"]).expect_code(0);
     assert!(shown.stdout.contains("first"), "{shown}");
-    // Looked at several times a second, told twice a minute.
+    // The agent retries several times per second, but logs the error only twice per minute.
     let log = fleet.node(1).log_tail(usize::MAX);
-    let complaints = log
+    let error_count = log
         .lines()
         .filter(|line| line.contains("could not be written down"))
         .count();
-    assert!(complaints <= 6, "{complaints} errors were logged:\n{log}");
+    assert!(error_count <= 6, "{error_count} errors were logged:\n{log}");
 
     disk::repair(&data);
     let revision = wait_for("writes succeed again", PATIENCE, || {
@@ -105,21 +105,21 @@ fn who_is_alone_with_a_broken_disk_serves_refuses_writes_and_goes_on_when_it_is_
     fleet.wait_served("third");
 }
 
-/// Half a store would be one that cannot be opened.
+/// The agent must not leave a partially created store, which it could never open.
 #[test]
 #[ignore = "needs root"]
-fn who_starts_for_the_first_time_on_a_full_disk_takes_part_when_there_is_room() {
+fn first_start_on_a_full_disk_completes_once_space_is_freed() {
     if !disk::can_mount_files() {
         return;
     }
     let fleet = Fleet::builder().breakable_disks().start();
-    let late = fleet.follower();
-    let data = fleet.node(late).settings().data();
-    fleet.kill_agent(late);
+    let follower = fleet.follower();
+    let data = fleet.node(follower).settings().data();
+    fleet.kill_agent(follower);
     std::fs::remove_file(data.join("state.redb")).expect("the stopped agent's store");
     disk::fill(&data);
-    fleet.node(late).start_agent();
-    fleet.node(late).wait_logged("No space left on device");
+    fleet.node(follower).start_agent();
+    fleet.node(follower).wait_logged("No space left on device");
     disk::empty(&data);
     fleet.apply_everywhere(fleet.leader(), &fleet.spec("room"));
 }

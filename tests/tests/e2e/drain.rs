@@ -1,4 +1,5 @@
-//! A drained node is safe to stop when `--wait` says so, and not before: out of DNS, and without clients.
+//! `node drain --wait` succeeds only when the node is safe to stop: it is withdrawn from DNS and has no client
+//! connections.
 
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::net::TcpStream;
@@ -10,17 +11,17 @@ use hafleet_tests::fleet::PATIENCE;
 use hafleet_tests::machine::hafleet;
 use hafleet_tests::{Fleet, wait_for};
 
-/// `node drain --wait` on its way.
+/// A running `node drain --wait` command.
 struct Waiting {
     child: Child,
     said: BufReader<std::process::ChildStderr>,
 }
 
 impl Waiting {
-    fn begin(fleet: &Fleet, words: &[&str]) -> Self {
+    fn begin(fleet: &Fleet, args: &[&str]) -> Self {
         let client = fleet.client();
         let mut command = Command::new(hafleet());
-        command.args(["node", "drain"]).args(words);
+        command.args(["node", "drain"]).args(args);
         for endpoint in &client.endpoints {
             command.args(["--endpoint", endpoint]);
         }
@@ -33,20 +34,20 @@ impl Waiting {
             Some(namespace) => namespace.spawn(&mut command),
             None => command.spawn().expect("hafleet starts"),
         };
-        let said = child.stderr.take().expect("stderr is piped");
+        let stderr = child.stderr.take().expect("stderr is piped");
         Self {
             child,
-            said: BufReader::new(said),
+            said: BufReader::new(stderr),
         }
     }
 
-    /// Reads on until it says `words`.
+    /// Reads stderr until it contains `expected`.
     #[track_caller]
-    fn wait_said(&mut self, words: &str) {
-        let mut all = String::new();
-        while !all.contains(words) {
-            let read = self.said.read_line(&mut all).expect("stderr is readable");
-            assert!(read > 0, "the command exited without printing {words:?}: {all}");
+    fn wait_said(&mut self, expected: &str) {
+        let mut output = String::new();
+        while !output.contains(expected) {
+            let read = self.said.read_line(&mut output).expect("stderr is readable");
+            assert!(read > 0, "the command exited without printing {expected:?}: {output}");
         }
     }
 
@@ -54,7 +55,7 @@ impl Waiting {
         self.child.try_wait().expect("the child can be polled").is_none()
     }
 
-    /// The exit status, and what else it says.
+    /// Waits for the command to exit, and returns its exit code and remaining stderr.
     fn end(mut self) -> (Option<i32>, String) {
         let mut rest = String::new();
         self.said.read_to_string(&mut rest).expect("stderr is readable");
@@ -65,22 +66,22 @@ impl Waiting {
 
 fn connections(fleet: &Fleet, number: usize) -> Option<u64> {
     let id = fleet.node(number).id().to_owned();
-    let words = ["node", "show", &id, "--output", "json"];
-    let detail: v1::NodeDetail = fleet.client().run(&words).expect_code(0).json();
+    let args = ["node", "show", &id, "--output", "json"];
+    let detail: v1::NodeDetail = fleet.client().run(&args).expect_code(0).json();
     detail.current_connections
 }
 
 #[track_caller]
-fn wait_connections(fleet: &Fleet, number: usize, wanted: u64) {
+fn wait_connections(fleet: &Fleet, number: usize, expected: u64) {
     wait_for("connections are counted", PATIENCE, || {
         match connections(fleet, number) {
-            Some(count) if count == wanted => Ok(()),
+            Some(count) if count == expected => Ok(()),
             other => Err(format!("{other:?}")),
         }
     });
 }
 
-/// A client of node `number` that keeps its connection.
+/// Opens a client connection to node `number` and waits until the node counts it.
 fn connect(fleet: &Fleet, number: usize) -> TcpStream {
     let target = fleet.node(number).traffic();
     let connected = fleet.outside().run(|| TcpStream::connect(target));
@@ -98,40 +99,40 @@ fn connect(fleet: &Fleet, number: usize) -> TcpStream {
 
 #[test]
 #[ignore = "needs root"]
-fn a_drain_waits_for_clients_and_gives_up_at_its_deadline() {
+fn drain_waits_for_clients_until_its_timeout() {
     let (fleet, _) = Fleet::serving();
     let number = fleet.follower();
     let id = fleet.node(number).id().to_owned();
     wait_connections(&fleet, number, 0);
-    let kept = connect(&fleet, number);
+    let connection = connect(&fleet, number);
 
-    let begun = Instant::now();
-    let late = fleet
+    let started = Instant::now();
+    let timed_out = fleet
         .client()
         .run(&["node", "drain", &id, "--wait", "2s", "-m", "kernel"]);
-    let late = late.expect_code(4);
-    late.expect_complaint(&[
+    let timed_out = timed_out.expect_code(4);
+    timed_out.expect_complaint(&[
         "after 2s it is not safe to stop the node",
         "hafleet does not publish",
         "1 connection is left",
     ]);
-    assert!(begun.elapsed() < PATIENCE, "{:?}", begun.elapsed());
+    assert!(started.elapsed() < PATIENCE, "{:?}", started.elapsed());
 
-    let mut waiting = Waiting::begin(&fleet, &[&id, "--wait", "60s"]);
-    waiting.wait_said("1 connection is left");
-    assert!(waiting.is_waiting());
-    drop(kept);
-    let (code, said) = waiting.end();
-    assert_eq!(code, Some(0), "{said}");
-    assert!(said.contains("no connections are left"), "{said}");
+    let mut drain = Waiting::begin(&fleet, &[&id, "--wait", "60s"]);
+    drain.wait_said("1 connection is left");
+    assert!(drain.is_waiting());
+    drop(connection);
+    let (code, stderr) = drain.end();
+    assert_eq!(code, Some(0), "{stderr}");
+    assert!(stderr.contains("no connections are left"), "{stderr}");
 
-    // It is drained already, and nobody is there: there is nothing to wait for.
-    let words = ["node", "drain", &id, "--wait", "60s", "--output", "json"];
-    let again = fleet.client().run(&words).expect_code(0);
-    let written: v1::WriteOverrideResponse = again.json();
-    assert!(written.committed, "{again}");
+    // The node is already drained and has no clients, so the command returns immediately.
+    let args = ["node", "drain", &id, "--wait", "60s", "--output", "json"];
+    let again = fleet.client().run(&args).expect_code(0);
+    let response: v1::WriteOverrideResponse = again.json();
+    assert!(response.committed, "{again}");
 
-    // Without HAProxy there are no clients either.
+    // A node without a running HAProxy has no clients either.
     fleet.node(number).haproxy().kill();
     fleet
         .client()
@@ -141,15 +142,15 @@ fn a_drain_waits_for_clients_and_gives_up_at_its_deadline() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_node_that_does_not_answer_is_not_said_to_be_safe_to_stop() {
+fn unreachable_node_is_not_reported_safe_to_stop() {
     let (fleet, _) = Fleet::serving();
     let number = fleet.follower();
     let id = fleet.node(number).id().to_owned();
-    let other = fleet.leader();
+    let leader = fleet.leader();
     fleet.kill_agent(number);
-    let late = fleet
-        .client_of(other)
+    let timed_out = fleet
+        .client_of(leader)
         .run(&["node", "drain", &id, "--wait", "2s"]);
-    let late = late.expect_code(4);
-    late.expect_complaint(&["connections are not known"]);
+    let timed_out = timed_out.expect_code(4);
+    timed_out.expect_complaint(&["connections are not known"]);
 }

@@ -1,4 +1,4 @@
-//! Elastic IPs move to load balancers in service, and two leaders do not take them from each other.
+//! Elastic IPs fail over to nodes in service, and concurrent leaders do not take them from each other.
 
 use std::time::{Duration, Instant};
 
@@ -9,23 +9,24 @@ use hafleet_tests::{is_long, wait_until, while_it_lasts};
 
 #[test]
 #[ignore = "needs root"]
-fn an_elastic_ip_leaves_who_is_drained_or_gone_and_a_leader_that_slept_takes_none_back() {
+fn elastic_ip_fails_over_and_a_resumed_leader_does_not_move_it_back() {
     let elastic = Elastic::start(1);
     let (fleet, id) = (&elastic.fleet, &elastic.addresses[0]);
     let all = fleet.numbers();
-    // AWS does not allow to take an address from a load balancer: that is said before one has to leave it.
+    // A missing permission to disassociate the address is reported before a failover needs it.
     all.iter()
         .for_each(|node| elastic.set(*node, Fault::ReleaseDenied));
     fleet.apply_everywhere(1, &elastic.spec());
     let first = elastic.wait_at(id, &all);
     let missing = "the permission ec2:DisassociateAddress is missing";
     elastic.wait_problem(first, "elastic-ip-immovable", Some(missing));
-    let found = fleet.client().run(&["check", "health"]).expect_code(1);
-    assert!(found.stdout.contains(missing), "{found}");
+    let health = fleet.client().run(&["check", "health"]).expect_code(1);
+    assert!(health.stdout.contains(missing), "{health}");
     all.iter().for_each(|node| elastic.set(*node, Fault::None));
     elastic.wait_problem(first, "elastic-ip-immovable", None);
 
-    // The leader has taken it from a drained node, and falls asleep before it gives it to another.
+    // The leader disassociates the address from a drained node, and is suspended before it can associate it with
+    // another.
     let leader = fleet.leader();
     let others = fleet.but(&[leader]);
     elastic.set(leader, Fault::AssociationsHeld);
@@ -43,8 +44,8 @@ fn an_elastic_ip_leaves_who_is_drained_or_gone_and_a_leader_that_slept_takes_non
     let second = elastic.wait_at(id, &fleet.but(&[first, leader]));
     fleet.go_on(leader);
     elastic.set(leader, Fault::None);
-    let awake = Instant::now();
-    while_it_lasts(awake, Duration::from_secs(3), || {
+    let resumed = Instant::now();
+    while_it_lasts(resumed, Duration::from_secs(3), || {
         assert_eq!(
             elastic.holder(id),
             Some(second),
@@ -52,7 +53,7 @@ fn an_elastic_ip_leaves_who_is_drained_or_gone_and_a_leader_that_slept_takes_non
         );
     });
 
-    // The machine that has it is gone.
+    // The holder's machine fails.
     fleet
         .client()
         .run(&["node", "undrain", &drained])

@@ -1,4 +1,4 @@
-//! Programs written for AWS's Elastic Load Balancing manage a fleet: boto3 and the aws command, unchanged.
+//! The ELB-compatible API, driven by unmodified boto3 and AWS CLI clients.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -28,7 +28,7 @@ fn aws(fleet: &Fleet, number: usize, key: &Key, arguments: &[&str]) -> Option<Fi
 
 #[test]
 #[ignore = "needs root"]
-fn strangers_do_not_wash_out_the_audit_log() {
+fn unauthenticated_requests_cannot_flood_the_audit_log() {
     let fleet = Fleet::builder().nodes(1).settings(elb::listen).start();
     fleet.apply(1, &fleet.spec("first"));
     let url = format!("https://{}:7442/?n=", fleet.node(1).address());
@@ -43,18 +43,18 @@ fn strangers_do_not_wash_out_the_audit_log() {
         let mut command = Command::new("curl");
         command.args(["-sk", "-w", " connects=%{num_connects}\n"]);
         command.args(arguments.split(' '));
-        let asked = fleet.client().finish(command);
-        // Each attempt needs a connection of its own, and those are limited at all ports.
-        let parts: Vec<_> = asked.stdout.split(" connects=").collect();
-        let answers = parts.windows(2).filter(|pair| pair[0].contains(code));
-        let reused = answers.clone().filter(|pair| !pair[1].starts_with('1'));
-        assert_eq!((answers.count() > 1, reused.count()), (true, 0), "{asked}");
+        let output = fleet.client().finish(command);
+        // Each failed attempt needs a new connection, and connections are rate limited on every port.
+        let parts: Vec<_> = output.stdout.split(" connects=").collect();
+        let responses = parts.windows(2).filter(|pair| pair[0].contains(code));
+        let reused = responses.clone().filter(|pair| !pair[1].starts_with('1'));
+        assert_eq!((responses.count() > 1, reused.count()), (true, 0), "{output}");
     }
     let audit = ["audit", "--limit", "2000", "--output", "json"];
     let audit = fleet.client().run(&audit).expect_code(0);
     assert!(audit.stdout.contains("ApplySpec"), "{audit}");
-    let noted = audit.stdout.matches("AKIANOBODY").count();
-    assert!((1..30).contains(&noted), "{noted}");
+    let audited = audit.stdout.matches("AKIANOBODY").count();
+    assert!((1..30).contains(&audited), "{audited}");
 }
 
 #[test]
@@ -68,8 +68,8 @@ fn boto3_manages_load_balancers_that_serve_clients() {
     let operator = elb::key(&fleet, "operate", "operator");
     let directory = fleet.scratch().directory("www");
     let certificate = Certificate::make(directory, "www.example.com", "ec:prime256v1");
-    let mut drive = Command::new(python);
-    drive
+    let mut command = Command::new(python);
+    command
         .arg("-B")
         .arg(repository().join("tests/python/test_elb.py"))
         .env("INSTANCE", fleet.outside_address().to_string())
@@ -87,7 +87,7 @@ fn boto3_manages_load_balancers_that_serve_clients() {
         .env("LOGS", elb::logs(fleet.node(1).settings()))
         .env("CERTIFICATE", certificate.file("cert.pem"))
         .env("KEY", certificate.file("key.pem"));
-    let finished = elb::call(&fleet, 2, &key, drive);
+    let finished = elb::call(&fleet, 2, &key, command);
     finished.expect_code(0);
     let history = fleet.client().run(&["spec", "history"]).expect_code(0);
     assert!(
@@ -100,7 +100,7 @@ fn boto3_manages_load_balancers_that_serve_clients() {
 
 #[test]
 #[ignore = "needs root"]
-fn the_aws_command_and_people_see_the_same() {
+fn aws_cli_and_hafleet_cli_share_one_spec() {
     let fleet = started();
     let _server = fleet.start_servers([8101]);
     let key = elb::key(&fleet, "deploy", "admin");
@@ -147,8 +147,8 @@ fn the_aws_command_and_people_see_the_same() {
         };
         let finished = finished.expect_code(0);
         if arguments == ["describe-load-balancers"] {
-            let told: Value = finished.json();
-            let names = told["LoadBalancerDescriptions"].as_array().expect("a list");
+            let response: Value = finished.json();
+            let names = response["LoadBalancerDescriptions"].as_array().expect("a list");
             let names: Vec<_> = names
                 .iter()
                 .map(|item| item["LoadBalancerName"].clone())
@@ -158,63 +158,63 @@ fn the_aws_command_and_people_see_the_same() {
     }
     let text = fleet.client().run(&["spec", "get"]).expect_code(0).stdout;
     assert!(text.starts_with(spec), "{text}");
-    let taken = [
+    let conflicting_listener = [
         "create-load-balancer-listeners",
         "--load-balancer-name=shop",
         "--listeners=Protocol=TCP,LoadBalancerPort=8085,InstancePort=8101",
     ];
-    let refused = aws(&fleet, 1, &key, &taken).expect("the AWS CLI is installed");
+    let rejected = aws(&fleet, 1, &key, &conflicting_listener).expect("the AWS CLI is installed");
     assert!(
-        refused.code != Some(0) && refused.stderr.contains("port 8085 is in use: old binds it"),
-        "{refused}"
+        rejected.code != Some(0) && rejected.stderr.contains("port 8085 is in use: old binds it"),
+        "{rejected}"
     );
-    let wrong = [key[0].clone(), "not-its-secret-not-its-secret".to_owned()];
-    let refused = aws(&fleet, 1, &wrong, &["describe-load-balancers"]).expect("the AWS CLI is installed");
+    let wrong_secret = [key[0].clone(), "not-its-secret-not-its-secret".to_owned()];
+    let rejected = aws(&fleet, 1, &wrong_secret, &["describe-load-balancers"]).expect("the AWS CLI is installed");
     assert!(
-        refused.stderr.contains("SignatureDoesNotMatch"),
-        "{refused}"
+        rejected.stderr.contains("SignatureDoesNotMatch"),
+        "{rejected}"
     );
-    let brief = elb::key_for(&fleet, "brief", "viewer", "2s");
+    let short_lived_key = elb::key_for(&fleet, "brief", "viewer", "2s");
     wait_for("the key expires with its user's access", PATIENCE, || {
-        let refused = aws(&fleet, 1, &brief, &["describe-load-balancers"]).expect("the AWS CLI is installed");
-        let words = ["(ExpiredToken)", "hafleet elb key create"];
-        let is_told = words.iter().all(|word| refused.stderr.contains(word));
-        is_told.then_some(()).ok_or(refused)
+        let rejected = aws(&fleet, 1, &short_lived_key, &["describe-load-balancers"]).expect("the AWS CLI is installed");
+        let expected = ["(ExpiredToken)", "hafleet elb key create"];
+        let is_explained = expected.iter().all(|word| rejected.stderr.contains(word));
+        is_explained.then_some(()).ok_or(rejected)
     });
     let client = fleet.client();
     let remove = ["elb", "key", "remove", &key[0]];
-    let lost = "are refused from then on";
-    assert_eq!(Terminal::answered(&client, &remove, lost, "n\n"), Some(3));
+    let prompt = "are refused from then on";
+    assert_eq!(Terminal::answered(&client, &remove, prompt, "n\n"), Some(3));
     client.run(&remove).expect_code(0);
-    let refused = aws(&fleet, 1, &key, &["describe-load-balancers"]).expect("the AWS CLI is installed");
-    assert!(refused.stderr.contains("InvalidClientTokenId"), "{refused}");
+    let rejected = aws(&fleet, 1, &key, &["describe-load-balancers"]).expect("the AWS CLI is installed");
+    assert!(rejected.stderr.contains("InvalidClientTokenId"), "{rejected}");
 }
 
 #[test]
 #[ignore = "needs root"]
-fn no_program_leads_clients_to_an_agent_or_to_loopback() {
+fn agent_ports_and_loopback_are_rejected_as_servers() {
     let fleet = Fleet::builder().settings(|settings| {
         elb::listen(settings);
-        let part = "[http]\nlisten = \"127.0.0.1:6666\"\n";
-        settings.parts.push(part.to_owned());
+        let http_config = "[http]\nlisten = \"127.0.0.1:6666\"\n";
+        settings.parts.push(http_config.to_owned());
     });
     let fleet = fleet.start();
     let servers = fleet.start_servers([8101]);
     let list = List::new(fleet.scratch());
-    let own = "127.0.0.11:6666".parse().expect("an address");
-    list.write([servers[0].address(), own]);
+    let agent_port = "127.0.0.11:6666".parse().expect("an address");
+    list.write([servers[0].address(), agent_port]);
     fleet.apply(1, &list.spec(&[]));
     fleet.wait_served_from(&fleet.numbers(), &servers);
-    let refused = |sources: &v1::ListSourcesResponse| {
-        let mut left_out = sources.sources.iter().flat_map(|source| &source.left_out);
-        let why = ": give that of an application";
-        left_out.any(|item| item.what == "s6666" && item.why.ends_with(why))
+    let is_rejected = |sources: &v1::ListSourcesResponse| {
+        let mut skipped = sources.sources.iter().flat_map(|source| &source.left_out);
+        let remedy = ": give that of an application";
+        skipped.any(|item| item.what == "s6666" && item.why.ends_with(remedy))
     };
-    fleet.wait_sources(2, "the rejected server is reported", refused);
+    fleet.wait_sources(2, "the rejected server is reported", is_rejected);
     wait_for("the status reports it too", PATIENCE, || {
         let status = fleet.client().run(&["status"]).stdout;
-        let is_told = status.contains("s6666") && status.contains("127.0.0.11:6666");
-        is_told.then_some(()).ok_or(status)
+        let is_reported = status.contains("s6666") && status.contains("127.0.0.11:6666");
+        is_reported.then_some(()).ok_or(status)
     });
 
     let key = elb::key(&fleet, "deploy", "admin");
@@ -252,13 +252,13 @@ fn no_program_leads_clients_to_an_agent_or_to_loopback() {
         ];
         aws(&fleet, 2, &key, &arguments).expect("the AWS CLI is installed")
     };
-    for (name, instance, words) in [
+    for (name, instance, expected) in [
         (
             "bad",
             "127.0.0.11",
             "127.0.0.11:6666 leads to a port of the agent",
         ),
-        // The system takes it for 127.0.0.1.
+        // The system resolver expands this to 127.0.0.1.
         (
             "bad",
             "127.1",
@@ -270,14 +270,14 @@ fn no_program_leads_clients_to_an_agent_or_to_loopback() {
             "127.0.0.1:8101 is on each load balancer's own machine",
         ),
     ] {
-        let refused = register(name, instance);
+        let rejected = register(name, instance);
         assert!(
-            refused.code != Some(0) && refused.stderr.contains(words),
-            "{refused}"
+            rejected.code != Some(0) && rejected.stderr.contains(expected),
+            "{rejected}"
         );
-        assert!(refused.stderr.contains("InvalidInstance"), "{refused}");
+        assert!(rejected.stderr.contains("InvalidInstance"), "{rejected}");
     }
-    // And this for the server's address: nodes look up what looks like a host name.
+    // This short form expands to the server's address, because nodes resolve anything that looks like a host name.
     let [first, second, _, last] = fleet.outside_address().octets();
     register("shop", &format!("{first}.{second}.{last}")).expect_code(0);
     let wait = [
@@ -296,7 +296,7 @@ fn no_program_leads_clients_to_an_agent_or_to_loopback() {
 
 #[test]
 #[ignore = "needs root"]
-fn access_logs_are_for_few_and_miss_nothing_while_an_agent_is_away() {
+fn access_logs_are_private_and_complete_across_an_agent_restart() {
     let fleet = Fleet::builder().nodes(1).settings(elb::listen).start();
     let _server = fleet.start_servers([8101]);
     let server = fleet.outside_address();
@@ -306,7 +306,7 @@ fn access_logs_are_for_few_and_miss_nothing_while_an_agent_is_away() {
     );
     fleet.apply_everywhere(1, &spec);
     let node = fleet.node(1);
-    let ask = |path: &str| {
+    let request = |path: &str| {
         let url = format!("http://{}:8080/{path}", node.address());
         let mut curl = Command::new("curl");
         fleet.outside().output(curl.args(["-s", "-m", "5", &url]))
@@ -326,18 +326,18 @@ fn access_logs_are_for_few_and_miss_nothing_while_an_agent_is_away() {
             }
         })
     };
-    ask("before");
+    request("before");
     wait_logged("before");
-    // What is written and not yet noted so is written again.
-    let mark = node.settings().home.join("data/access-logs");
+    // Wait for the checkpoint, because a restarted agent writes any lines after it again.
+    let checkpoint = node.settings().home.join("data/access-logs");
     wait_until("the log position is persisted", PATIENCE, || {
-        fs::metadata(&mark).is_ok_and(|mark| mark.len() > 0)
+        fs::metadata(&checkpoint).is_ok_and(|checkpoint| checkpoint.len() > 0)
     });
     fleet.kill_agent(1);
-    ask("alone");
+    request("alone");
     node.start_agent();
     fleet.wait_formed();
-    ask("after");
+    request("after");
     for path in ["after", "alone", "before"] {
         for file in wait_logged(path) {
             let mode = fs::metadata(&file).expect("a log").permissions().mode();

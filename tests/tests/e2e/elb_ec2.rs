@@ -1,4 +1,4 @@
-//! Programs written for AWS's Elastic Load Balancing, and instances of EC2: what they wait for is so.
+//! The ELB-compatible API with EC2 instances: the AWS waiters must reflect the actual instance state.
 
 use std::process::Command;
 
@@ -7,28 +7,28 @@ use hafleet_tests::fleet::PATIENCE;
 use hafleet_tests::machine::{python, repository};
 use hafleet_tests::{Fleet, wait_for};
 
-/// Sources that are asked each second.
+/// A spec that polls its sources every second.
 const SPEC: &str = "version: 1\ndiscovery: {poll_interval: 1s}\n";
 
 #[test]
 #[ignore = "needs root"]
-fn scripts_wait_for_instances_that_come_and_go() {
+fn waiters_track_instance_registration_and_removal() {
     let Some(python) = python() else { return };
     let (fleet, cloud) = Fleet::builder().settings(elb::listen).start_beside_ec2();
     fleet.apply(1, SPEC);
     let key = elb::key(&fleet, "deploy", "admin");
-    let mut drive = Command::new(python);
-    drive
+    let mut command = Command::new(python);
+    command
         .arg("-B")
         .arg(repository().join("tests/python/test_elb_ec2.py"))
         .env("CLOUD", cloud.endpoint())
         .env("NODE", fleet.node(1).address().to_string());
-    elb::call(&fleet, 2, &key, drive).expect_code(0);
+    elb::call(&fleet, 2, &key, command).expect_code(0);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn an_instance_is_taken_where_ec2_is_silent_and_status_says_so() {
+fn registration_succeeds_during_an_ec2_outage_and_status_reports_it() {
     let Some(python) = python() else { return };
     let (fleet, cloud) = Fleet::builder()
         .nodes(1)
@@ -43,13 +43,13 @@ fn an_instance_is_taken_where_ec2_is_silent_and_status_says_so() {
         aws.args(["--load-balancer-name", "shop", "--instances", id]);
         elb::call(&fleet, 1, key, aws)
     };
-    let refused = register(&key, "i-00000000000000001");
-    assert!(refused.stderr.contains("(InvalidInstance)"), "{refused}");
+    let rejected = register(&key, "i-00000000000000001");
+    assert!(rejected.stderr.contains("(InvalidInstance)"), "{rejected}");
     cloud.break_down();
     register(&key, "i-00000000000000002").expect_code(0);
     wait_for("the status names the failing source", PATIENCE, || {
         let status = fleet.client().run(&["status"]).stdout;
-        let is_told = status.contains("instance-id=i-00000000000000002");
-        is_told.then_some(()).ok_or(status)
+        let is_reported = status.contains("instance-id=i-00000000000000002");
+        is_reported.then_some(()).ok_or(status)
     });
 }

@@ -1,10 +1,10 @@
-//! A minority, and a fleet that starts from nothing but its disks. `trials` has what else can happen to nodes.
+//! Operation without a quorum: writes in a minority partition, and a cold start from the stores alone.
 
 use hafleet_api::v1;
 use hafleet_tests::fleet::{PATIENCE, written};
 use hafleet_tests::{Fleet, wait_for};
 
-/// Applies `spec` through the nodes `numbers` as soon as they take it.
+/// Applies `spec` through the nodes `numbers`, retrying until they accept it.
 fn apply_when_possible(fleet: &Fleet, numbers: &[usize], spec: &str) -> String {
     wait_for("the write is accepted", PATIENCE, || {
         let finished = fleet.client_as("ada", numbers).apply(spec, &[]);
@@ -26,13 +26,13 @@ fn history(fleet: &Fleet, number: usize) -> v1::ListSpecHistoryResponse {
 
 #[test]
 #[ignore = "needs root"]
-fn a_minority_refuses_writes_unless_forced() {
+fn minority_rejects_writes_unless_forced() {
     let (fleet, first) = Fleet::serving();
-    let alone = fleet.follower();
-    let rest = fleet.but(&[alone]);
-    fleet.cut(alone);
-    let client = fleet.client_of(alone);
-    let refused = wait_for("the isolated node detects the loss of quorum", PATIENCE, || {
+    let isolated = fleet.follower();
+    let others = fleet.but(&[isolated]);
+    fleet.cut(isolated);
+    let client = fleet.client_of(isolated);
+    let rejected = wait_for("the isolated node detects the loss of quorum", PATIENCE, || {
         let finished = client.apply(&fleet.spec("refused"), &[]);
         if finished.code == Some(3) {
             Ok(finished)
@@ -40,15 +40,15 @@ fn a_minority_refuses_writes_unless_forced() {
             Err(finished)
         }
     });
-    refused.expect_complaint(&["majority", "--force-without-majority"]);
+    rejected.expect_complaint(&["majority", "--force-without-majority"]);
     assert_eq!(
-        history(&fleet, alone).revisions.len(),
+        history(&fleet, isolated).revisions.len(),
         1,
         "the rejected write must not be stored"
     );
-    fleet.assert_serves(alone, "first");
+    fleet.assert_serves(isolated, "first");
 
-    let majority = apply_when_possible(&fleet, &rest, &fleet.spec("majority"));
+    let majority = apply_when_possible(&fleet, &others, &fleet.spec("majority"));
     let forced = client
         .apply(&fleet.spec("forced"), &["--force-without-majority"])
         .expect_code(0);
@@ -58,21 +58,21 @@ fn a_minority_refuses_writes_unless_forced() {
         .revision
         .map(|info| info.revision)
         .unwrap_or_default();
-    fleet.wait_served_by(&[alone], "forced");
-    fleet.wait_served_by(&rest, "majority");
-    // That it is there already does not make it held by a majority.
+    fleet.wait_served_by(&[isolated], "forced");
+    fleet.wait_served_by(&others, "majority");
+    // Reapplying the same spec still fails, because no quorum has stored it.
     client
         .apply(&fleet.spec("forced"), &[])
         .expect_refusal(3, &["stored by 1 of 3"]);
 
-    fleet.heal(alone);
+    fleet.heal(isolated);
     fleet.wait_formed();
     wait_for("all nodes serve one spec", PATIENCE, || {
         let markers = fleet.numbers().into_iter().map(|number| {
             fleet
                 .ask(number)
                 .ok()
-                .and_then(|answer| answer.header("x-marker").map(str::to_owned))
+                .and_then(|response| response.header("x-marker").map(str::to_owned))
         });
         let markers: Vec<_> = markers.collect();
         let agreed = markers[0].is_some() && markers.windows(2).all(|pair| pair[0] == pair[1]);
@@ -82,7 +82,7 @@ fn a_minority_refuses_writes_unless_forced() {
             Err(format!("{markers:?}"))
         }
     });
-    // Every node has the write that lost, whoever took it.
+    // Every node keeps the losing write, regardless of which node accepted it.
     for number in fleet.numbers() {
         wait_for("no write is lost", PATIENCE, || {
             let history = history(&fleet, number);
@@ -104,15 +104,15 @@ fn a_minority_refuses_writes_unless_forced() {
             }
         });
     }
-    // And any of them can bring it back.
-    let lost = &history(&fleet, alone).conflicts[0].revision;
-    let client = fleet.client_of(alone);
-    client.run(&["spec", "rollback", lost]).expect_code(0);
+    // Any node can restore the losing write.
+    let conflict = &history(&fleet, isolated).conflicts[0].revision;
+    let client = fleet.client_of(isolated);
+    client.run(&["spec", "rollback", conflict]).expect_code(0);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn the_last_acknowledged_spec_serves_before_the_agents_have_met() {
+fn cold_start_serves_the_last_acknowledged_spec_without_peers() {
     let (fleet, _) = Fleet::serving();
     let second = fleet.apply_everywhere(1, &fleet.spec("second"));
     for number in fleet.numbers() {

@@ -1,4 +1,4 @@
-//! Connections, requests and errors are the same numbers wherever somebody looks, also over a reload.
+//! Connection, request and error counts agree across all interfaces, even after a reload.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -14,10 +14,10 @@ use hafleet_tests::statsd::Statsd;
 use hafleet_tests::{Fleet, wait_for};
 use serde_json::Value;
 
-/// HTTP, and what is in mode tcp.
+/// The ports of the HTTP frontend and the TCP frontend.
 const PORTS: [u16; 2] = [8080, 8081];
 
-/// Two frontends. Requests for other paths than these fit nothing, and `/never` gets no answer in time.
+/// Returns a spec with both frontends. `/app` succeeds, `/never` times out, and other paths match no route.
 fn spec(fleet: &Fleet, marker: &str) -> String {
     let server = fleet.outside_address();
     let [web, plain] = PORTS;
@@ -34,33 +34,33 @@ fn spec(fleet: &Fleet, marker: &str) -> String {
     )
 }
 
-/// A client that has asked node `number` for `path`, and keeps its connection.
+/// Requests `path` from node `number` and returns the open connection.
 fn client(fleet: &Fleet, number: usize, port: u16, path: &str) -> Result<Kept, Fault> {
     let target = (fleet.node(number).address(), port).into();
-    let mut kept = Kept::open(fleet.outside(), target)?;
-    kept.ask(path)?;
-    Ok(kept)
+    let mut connection = Kept::open(fleet.outside(), target)?;
+    connection.ask(path)?;
+    Ok(connection)
 }
 
-/// What node 1 says to `vic`, who shows a certificate.
-fn page(fleet: &Fleet, vic: &Path, path: &str) -> String {
+/// Fetches `path` from the HTTP listener of node 1 with the client certificate in `identity`.
+fn page(fleet: &Fleet, identity: &Path, path: &str) -> String {
     let mut curl = Command::new("curl");
     curl.args(["-s", "-k", "--max-time", "20", "--cert"])
-        .arg(vic.join("cert.pem"))
+        .arg(identity.join("cert.pem"))
         .arg("--key")
-        .arg(vic.join("key.pem"))
+        .arg(identity.join("key.pem"))
         .arg(format!("https://{}:7443/{path}", fleet.node(1).address()));
     fleet.outside().output(&mut curl)
 }
 
-/// The number behind `before`, such as `1,204`.
-fn number(text: &str, before: &str) -> Option<f64> {
-    let (_, rest) = text.split_once(before)?;
+/// Parses the number that follows `prefix`, such as `1,204`.
+fn number(text: &str, prefix: &str) -> Option<f64> {
+    let (_, rest) = text.split_once(prefix)?;
     let end = rest.find(|c: char| !c.is_ascii_digit() && !".,".contains(c))?;
     rest[..end].replace(',', "").parse().ok()
 }
 
-/// Connections, requests and errors in the dashboard's row of the node `id`.
+/// Returns the connections, requests and errors in the dashboard row of node `id`.
 fn row(page: &str, id: &str) -> Option<[f64; 3]> {
     let (_, row) = page.split_once(&format!("<th scope=\"row\">{id}</th>"))?;
     let mut cells = row.split("<td class=\"num").skip(1);
@@ -68,24 +68,25 @@ fn row(page: &str, id: &str) -> Option<[f64; 3]> {
     Some([next()?, next()?, next()?])
 }
 
-/// What each place says of node 1: its name, connections, requests, and errors. Not all tell all.
+/// The name of each interface, with the connections, requests and errors that it reports for node 1. Some interfaces
+/// omit some values.
 type Told = Vec<(&'static str, [Option<f64>; 3])>;
 
-fn told(fleet: &Fleet, vic: &Path, statsd: &Statsd) -> Told {
-    let json = |words: &[&str]| -> Value {
-        let finished = fleet.client().run(&[words, &["--output", "json"]].concat());
+fn told(fleet: &Fleet, identity: &Path, statsd: &Statsd) -> Told {
+    let json = |args: &[&str]| -> Value {
+        let finished = fleet.client().run(&[args, &["--output", "json"]].concat());
         serde_json::from_str(finished.stdout.trim()).unwrap_or_default()
     };
     let top = json(&["top", "--count", "1"]);
     let top = |name: &str| top["nodes"][0][name].as_f64();
     let query = json(&["query", "lbs.map(lb, [lb.connections, lb.errors])[0]"]);
-    let value = |place: usize| query[place].as_f64();
+    let value = |index: usize| query[index].as_f64();
     let detail = json(&["node", "show", "n1"]);
     let detail: v1::NodeDetail = serde_json::from_value(detail).unwrap_or_default();
     let connections = detail
         .connections()
         .map(|count| f64::from(u32::try_from(count).expect("a small count")));
-    let metrics = page(fleet, vic, "metrics");
+    let metrics = page(fleet, identity, "metrics");
     let metric = |name: &str| {
         number(
             &metrics,
@@ -93,7 +94,7 @@ fn told(fleet: &Fleet, vic: &Path, statsd: &Statsd) -> Told {
         )
     };
     let counted = |name: &str| Some(statsd.counted(&format!("hafleet.n1.{name}")));
-    let dashboard = row(&page(fleet, vic, "fleet"), "n1");
+    let dashboard = row(&page(fleet, identity, "fleet"), "n1");
     vec![
         ("top", [top("sessions"), None, top("errors")]),
         ("query", [value(0), None, value(1)]),
@@ -123,7 +124,7 @@ fn told(fleet: &Fleet, vic: &Path, statsd: &Statsd) -> Told {
 
 #[test]
 #[ignore = "needs root"]
-fn every_place_says_the_same_over_a_reload() {
+fn all_interfaces_agree_across_a_reload() {
     let fleet = Fleet::builder().settings(|settings| {
         settings.parts.push(format!(
             "[http]\nlisten = \"{}:7443\"\ntls = true\ndashboard = true\n\n\
@@ -135,24 +136,24 @@ fn every_place_says_the_same_over_a_reload() {
     let statsd = Statsd::start(fleet.node(1).namespace(), fleet.scratch());
     let vic = fleet.authority().person("vic", "viewer");
     let _server = fleet.start_servers([8101]);
-    let silent: SocketAddr = (fleet.outside_address(), 8102).into();
-    let _silent = Backend::slow(fleet.outside(), silent, "late", Duration::from_secs(600));
+    let slow_address: SocketAddr = (fleet.outside_address(), 8102).into();
+    let _slow_server = Backend::slow(fleet.outside(), slow_address, "late", Duration::from_secs(600));
     fleet.wait_converged(&fleet.apply(1, &spec(&fleet, "first")));
 
     let [web, plain] = PORTS;
-    let ask = |number, port, path| client(&fleet, number, port, path).expect("a response");
-    let old: Vec<_> = (0..3).map(|_| ask(1, plain, "/")).collect();
+    let request = |number, port, path| client(&fleet, number, port, path).expect("a response");
+    let old_connections: Vec<_> = (0..3).map(|_| request(1, plain, "/")).collect();
     for _ in 0..30 {
-        ask(1, web, "/app");
+        request(1, web, "/app");
     }
     for _ in 0..10 {
-        // Nothing fits: HAProxy answers itself.
+        // No route matches, so HAProxy generates the response.
         assert_eq!(
             client(&fleet, 1, web, "/other").err(),
             Some(Fault::Status(503))
         );
     }
-    let begin = || {
+    let start_slow_request = || {
         let target = SocketAddr::from((fleet.node(1).address(), web));
         let mut stream = fleet
             .outside()
@@ -164,34 +165,34 @@ fn every_place_says_the_same_over_a_reload() {
             .expect("the request is sent");
         stream
     };
-    let under_way: Vec<_> = (0..4).map(|_| begin()).collect();
+    let in_flight: Vec<_> = (0..4).map(|_| start_slow_request()).collect();
     fleet.wait_converged(&fleet.apply(1, &spec(&fleet, "second")));
-    let new = [
-        ask(1, web, "/app"),
-        ask(1, web, "/app"),
-        ask(2, web, "/app"),
+    let new_connections = [
+        request(1, web, "/app"),
+        request(1, web, "/app"),
+        request(2, web, "/app"),
     ];
-    // The process from before the reload answers these.
-    for mut stream in under_way {
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).expect("a response");
-        assert!(answer.starts_with("HTTP/1.1 504"), "{answer}");
+    // The old HAProxy process responds to these requests.
+    for mut stream in in_flight {
+        let mut response = String::new();
+        stream.read_to_string(&mut response).expect("a response");
+        assert!(response.starts_with("HTTP/1.1 504"), "{response}");
     }
 
-    let right = [5.0, 49.0, 14.0];
+    let expected = [5.0, 49.0, 14.0];
     wait_for("all interfaces agree", PATIENCE, || {
-        let told = told(&fleet, &vic, &statsd);
-        let is_right = |(_, figures): &(_, [Option<f64>; 3])| {
-            let figures = figures.iter().zip(right);
-            figures.clone().any(|(told, _)| told.is_some())
-                && figures
+        let readings = told(&fleet, &vic, &statsd);
+        let is_correct = |(_, values): &(_, [Option<f64>; 3])| {
+            let values = values.iter().zip(expected);
+            values.clone().any(|(value, _)| value.is_some())
+                && values
                     .clone()
-                    .all(|(told, right)| told.is_none_or(|told| told == right))
+                    .all(|(value, expected)| value.is_none_or(|value| value == expected))
         };
-        told.iter()
-            .all(is_right)
+        readings.iter()
+            .all(is_correct)
             .then_some(())
-            .ok_or(format!("{told:?}"))
+            .ok_or(format!("{readings:?}"))
     });
     let check = fleet.client().run(&["check", "connections"]).expect_code(0);
     assert!(
@@ -201,12 +202,12 @@ fn every_place_says_the_same_over_a_reload() {
     let drain = ["node", "drain", "n1", "--wait", "2s", "-m", "kernel"];
     let drain = fleet.client().run(&drain).expect_code(4);
     drain.expect_complaint(&["5 connections are left"]);
-    drop((old, new));
+    drop((old_connections, new_connections));
 }
 
 #[test]
 #[ignore = "needs root"]
-fn the_sums_of_the_dashboard_are_those_of_its_rows() {
+fn dashboard_totals_match_its_rows() {
     let fleet = Fleet::builder().settings(|settings| {
         let address = settings.address;
         settings.parts.push(format!(
@@ -220,7 +221,7 @@ fn the_sums_of_the_dashboard_are_those_of_its_rows() {
     wait_for("all nodes have reported traffic", PATIENCE, || {
         for number in fleet.numbers() {
             for _ in 0..5 * number {
-                // Whether a page has them is asked below.
+                // Ignore the results; the dashboard is checked for them below.
                 let _ = client(&fleet, number, PORTS[0], "/app");
                 let _ = client(&fleet, number, PORTS[0], "/other");
             }
@@ -233,10 +234,10 @@ fn the_sums_of_the_dashboard_are_those_of_its_rows() {
         };
         for (name, column) in [("Requests", 1), ("Errors", 2)] {
             let sum: f64 = rows.iter().map(|row| row[column]).sum();
-            let shown = number(&page, &format!("{name} <b>")).expect("a total");
-            // From 10 on it has no decimals.
-            let half = if sum < 10.0 { 0.051 } else { 0.51 };
-            assert!((sum - shown).abs() < half, "{name}: total {shown} does not match {rows:?}");
+            let total = number(&page, &format!("{name} <b>")).expect("a total");
+            // Values of 10 and above are shown without decimals.
+            let tolerance = if sum < 10.0 { 0.051 } else { 0.51 };
+            assert!((sum - total).abs() < tolerance, "{name}: total {total} does not match {rows:?}");
             assert!(rows.iter().all(|row| row[1] >= row[2]), "{rows:?}");
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! Files that come with a spec: with it in its history and on every node, and changed by themselves.
+//! Files of a spec: they share its history, replicate to every node, and can be changed separately.
 
 use std::fs;
 use std::path::PathBuf;
@@ -11,7 +11,7 @@ use hafleet_tests::{Fleet, wait_until};
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// A directory with a spec, and with a map beside it in which its marker stands.
+/// A local directory with a spec and a map file that holds the spec's response marker.
 struct Kept<'f> {
     fleet: &'f Fleet,
     directory: PathBuf,
@@ -26,7 +26,7 @@ impl<'f> Kept<'f> {
         Self { fleet, directory }
     }
 
-    /// The spec's file, with `marker` in the map.
+    /// Writes `marker` to the map and returns the path of the spec.
     fn with(&self, marker: &str) -> String {
         let map = format!("# Of the site.\r\nsite {marker}\r\n");
         fs::write(self.directory.join("marker.map"), map).expect("a file");
@@ -54,22 +54,22 @@ impl<'f> Kept<'f> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_file_beside_the_spec_has_one_history_with_it() {
+fn files_are_versioned_with_the_spec() {
     let fleet = Fleet::builder().start();
-    let kept = Kept::new(&fleet);
+    let spec_dir = Kept::new(&fleet);
     let client = fleet.client();
-    let first = kept.apply("first");
+    let first = spec_dir.apply("first");
 
-    let plan = client.run(&["plan", &kept.with("second")]).expect_code(0);
+    let plan = client.run(&["plan", &spec_dir.with("second")]).expect_code(0);
     for line in ["-site first", "+site second"] {
         assert!(plan.stdout.contains(line), "{plan}");
     }
-    let second = kept.apply("second");
+    let second = spec_dir.apply("second");
     let diff = client
         .run(&["spec", "diff", &first, &second])
         .expect_code(0);
     assert!(diff.stdout.contains("+site second"), "{diff}");
-    let again = client.run(&["apply", &kept.path("site.yaml"), "--output", "json"]);
+    let again = client.run(&["apply", &spec_dir.path("site.yaml"), "--output", "json"]);
     assert!(
         again
             .expect_code(0)
@@ -77,14 +77,14 @@ fn a_file_beside_the_spec_has_one_history_with_it() {
             .unchanged
     );
 
-    // What the fleet has can be written back from where the map is not.
-    let got = client.run(&["spec", "get"]).expect_code(0).stdout;
-    let third = written(&client.apply(&format!("{got}# As it is.\n"), &[]));
+    // The output of `spec get` can be applied from a directory that does not have the map.
+    let exported = client.run(&["spec", "get"]).expect_code(0).stdout;
+    let third = written(&client.apply(&format!("{exported}# As it is.\n"), &[]));
     fleet.wait_converged(&third);
     fleet.wait_served("second");
 
-    // And so can a copy of all of it, to a fleet that has nothing.
-    let copy = kept.path("copy");
+    // A full export can be applied to an empty fleet.
+    let copy = spec_dir.path("copy");
     client.run(&["spec", "get", "--into", &copy]).expect_code(0);
     let other = Fleet::builder().named("other").nodes(1).start();
     let spec = format!("{copy}/spec.yaml");
@@ -92,32 +92,32 @@ fn a_file_beside_the_spec_has_one_history_with_it() {
     let map = other.client().run(&["file", "get", "marker.map"]);
     assert!(map.expect_code(0).stdout.contains("site second"));
 
-    let back = written(&client.run(&["rollback", &first, "--yes", "--output", "json"]));
-    fleet.wait_converged(&back);
+    let rolled_back = written(&client.run(&["rollback", &first, "--yes", "--output", "json"]));
+    fleet.wait_converged(&rolled_back);
     fleet.wait_served("first");
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_node_that_was_away_and_a_new_one_have_the_files() {
+fn restarted_and_rebuilt_nodes_fetch_the_files() {
     let fleet = Fleet::builder().start();
-    let kept = Kept::new(&fleet);
-    kept.apply("first");
-    let away = fleet.follower();
-    let others = fleet.but(&[away]);
-    fleet.node(away).terminate_agent();
+    let spec_dir = Kept::new(&fleet);
+    spec_dir.apply("first");
+    let follower = fleet.follower();
+    let others = fleet.but(&[follower]);
+    fleet.node(follower).terminate_agent();
     let revision = written(&fleet.client_as("ada", &others).run(&[
         "apply",
-        &kept.with("second"),
+        &spec_dir.with("second"),
         "--output",
         "json",
     ]));
-    fleet.node(away).start_agent();
+    fleet.node(follower).start_agent();
     fleet.wait_converged(&revision);
     fleet.wait_served("second");
 
-    // A machine that was made anew knows nothing.
-    let node = fleet.node(away);
+    // A rebuilt machine starts without any data.
+    let node = fleet.node(follower);
     node.terminate_agent();
     node.haproxy().kill();
     fs::remove_dir_all(node.settings().data()).expect("the data directory is removed");
@@ -128,19 +128,19 @@ fn a_node_that_was_away_and_a_new_one_have_the_files() {
 
 #[test]
 #[ignore = "needs root"]
-fn files_are_changed_without_the_spec_at_hand() {
+fn file_commands_need_no_local_spec() {
     let fleet = Fleet::builder().start();
-    let kept = Kept::new(&fleet);
-    kept.apply("first");
+    let spec_dir = Kept::new(&fleet);
+    spec_dir.apply("first");
     let client = fleet.client();
-    kept.with("put");
-    let map = kept.path("marker.map");
+    spec_dir.with("put");
+    let map = spec_dir.path("marker.map");
     client
         .run(&["file", "put", "marker.map", &map, "-m", "another marker"])
         .expect_code(0);
     fleet.wait_served("put");
-    let got = client.run(&["file", "get", "marker.map"]).expect_code(0);
-    assert_eq!(got.stdout, "# Of the site.\nsite put\n");
+    let content = client.run(&["file", "get", "marker.map"]).expect_code(0);
+    assert_eq!(content.stdout, "# Of the site.\nsite put\n");
 
     client
         .run(&["file", "put", "more.lst", &map])
@@ -152,53 +152,53 @@ fn files_are_changed_without_the_spec_at_hand() {
     };
     assert_eq!(listed(), ["marker.map", "more.lst"]);
     let history = client.run(&["spec", "history"]).expect_code(0);
-    for words in ["another marker", "put file more.lst"] {
-        assert!(history.stdout.contains(words), "{history}");
+    for expected in ["another marker", "put file more.lst"] {
+        assert!(history.stdout.contains(expected), "{history}");
     }
     client.run(&["file", "remove", "more.lst"]).expect_code(0);
     assert_eq!(listed(), ["marker.map"]);
-    let used = client.run(&["file", "remove", "marker.map"]).expect_code(2);
-    used.expect_complaint(&["marker.map"]);
+    let in_use = client.run(&["file", "remove", "marker.map"]).expect_code(2);
+    in_use.expect_complaint(&["marker.map"]);
     fleet.assert_serves(1, "put");
 
-    // Who may read the spec may read its files, and no more.
+    // Viewers can read the files but cannot change them.
     fleet.authority().person("eve", "viewer");
     let viewer = fleet.client_as("eve", &fleet.numbers());
     viewer.run(&["file", "get", "marker.map"]).expect_code(0);
-    viewer.run(&["plan", &kept.with("seen")]).expect_code(0);
-    let refused = viewer.run(&["file", "put", "marker.map", &map]);
-    refused.expect_refusal(3, &["admin"]);
+    viewer.run(&["plan", &spec_dir.with("seen")]).expect_code(0);
+    let rejected = viewer.run(&["file", "put", "marker.map", &map]);
+    rejected.expect_refusal(3, &["admin"]);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn what_is_no_file_of_a_spec_is_refused_with_the_remedy() {
+fn invalid_files_are_rejected_with_a_remedy() {
     let fleet = Fleet::builder().nodes(1).start();
     let client = fleet.client();
-    let kept = Kept::new(&fleet);
-    // The map was never saved.
-    let refused = client.run(&["apply", &kept.path("site.yaml")]);
-    refused.expect_refusal(2, &["files.marker.map", "./marker.map"]);
+    let spec_dir = Kept::new(&fleet);
+    // The map file does not exist yet.
+    let rejected = client.run(&["apply", &spec_dir.path("site.yaml")]);
+    rejected.expect_refusal(2, &["files.marker.map", "./marker.map"]);
     let key = fleet
         .scratch()
         .file("a.pem", "-----BEGIN PRIVATE KEY-----\nx\n");
     let key = key.to_str().expect("a UTF-8 path");
-    let refused = client.run(&["file", "put", "a.pem", key]);
-    refused.expect_refusal(2, &["hafleet certificate put"]);
-    kept.with("first");
-    let map = kept.path("marker.map");
-    let refused = client.run(&["file", "put", "../a.map", &map]);
-    refused.expect_refusal(2, &["letters, digits"]);
-    // A fleet without a spec gets one of it.
+    let rejected = client.run(&["file", "put", "a.pem", key]);
+    rejected.expect_refusal(2, &["hafleet certificate put"]);
+    spec_dir.with("first");
+    let map = spec_dir.path("marker.map");
+    let rejected = client.run(&["file", "put", "../a.map", &map]);
+    rejected.expect_refusal(2, &["letters, digits"]);
+    // `file put` creates a spec if the fleet has none.
     client.run(&["file", "put", "a.map", &map]).expect_code(0);
-    let refused = client.run(&["file", "get", "b.map"]);
-    refused.expect_refusal(2, &["it has a.map"]);
+    let rejected = client.run(&["file", "get", "b.map"]);
+    rejected.expect_refusal(2, &["it has a.map"]);
 }
 
-/// `make upgrade-test` has an earlier version for it.
+/// Runs only if `HAFLEET_PREVIOUS` is set. That binary must predate spec files.
 #[test]
 #[ignore = "needs root"]
-fn a_fleet_with_an_agent_that_knows_no_files_refuses_them() {
+fn files_are_rejected_until_all_agents_support_them() {
     if previous_hafleet().is_none() {
         return;
     }
@@ -213,12 +213,12 @@ fn a_fleet_with_an_agent_that_knows_no_files_refuses_them() {
     let old = fleet.follower();
     fleet.but(&[old]).into_iter().for_each(upgrade);
     fleet.wait_formed();
-    let kept = Kept::new(&fleet);
-    let spec = kept.with("first");
+    let spec_dir = Kept::new(&fleet);
+    let spec = spec_dir.with("first");
     let apply = || fleet.client().run(&["apply", &spec]);
-    let refused = apply();
-    assert_ne!(refused.code, Some(0), "{refused}");
-    refused.expect_complaint(&[fleet.node(old).id(), "upgrade"]);
+    let rejected = apply();
+    assert_ne!(rejected.code, Some(0), "{rejected}");
+    rejected.expect_complaint(&[fleet.node(old).id(), "upgrade"]);
     upgrade(old);
     fleet.wait_formed();
     wait_until("the fleet accepts files", PATIENCE, || {

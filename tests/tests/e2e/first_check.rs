@@ -1,4 +1,4 @@
-//! Servers get clients, and count as up, when they have passed their first health check.
+//! A new server receives traffic and counts as up only after it passes its first health check.
 
 #![allow(
     clippy::disallowed_methods,
@@ -17,37 +17,37 @@ use hafleet_tests::machine::python;
 use hafleet_tests::request::ask_from;
 use hafleet_tests::{Fleet, wait_for};
 
-/// How long the new instance takes until it answers. The command of AWS looks every 15 s whether it does.
+/// The time until the new instance responds. The AWS CLI's waiter polls every 15 s.
 const STARTS: Duration = Duration::from_secs(8);
-/// The port of the load balancer, and that of its instances.
+/// The load balancer port and the instance port.
 const PORTS: (u16, u16) = (8080, 8101);
 
-/// Does `action` with the command of AWS, as people do who replace an instance.
-fn aws(fleet: &Fleet, key: &Key, action: &str, instance: Option<Ipv4Addr>, more: &[&str]) {
+/// Runs `aws elb` with `action` on the load balancer `shop`, and asserts that it succeeds.
+fn aws(fleet: &Fleet, key: &Key, action: &str, instance: Option<Ipv4Addr>, extra_args: &[&str]) {
     let program = python().expect("Python is installed");
     let mut command = Command::new(program.with_file_name("aws"));
     command.arg("elb").args(action.split(' '));
-    command.args(["--load-balancer-name", "shop"]).args(more);
+    command.args(["--load-balancer-name", "shop"]).args(extra_args);
     command.args(instance.map(|address| format!("--instances={address}")));
     elb::call(fleet, 1, key, command).expect_code(0);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn an_instance_that_takes_long_to_start_costs_no_request() {
+fn slow_starting_instance_loses_no_requests() {
     if python().is_none() {
         return;
     }
     let fleet = Fleet::builder().settings(elb::listen).start();
     let key = elb::key(&fleet, "deploy", "admin");
-    let (port, instances) = PORTS;
-    let _old_server = fleet.start_servers([instances]);
+    let (port, instance_port) = PORTS;
+    let _old_server = fleet.start_servers([instance_port]);
     let old = fleet.outside_address();
-    let listener = format!("Protocol=HTTP,LoadBalancerPort={port},InstancePort={instances}");
-    let zones = ["--availability-zones=a", "--listeners", &listener];
-    aws(&fleet, &key, "create-load-balancer", None, &zones);
+    let listener = format!("Protocol=HTTP,LoadBalancerPort={port},InstancePort={instance_port}");
+    let create_args = ["--availability-zones=a", "--listeners", &listener];
+    aws(&fleet, &key, "create-load-balancer", None, &create_args);
     let check = format!(
-        "Target=HTTP:{instances}/,Interval=5,Timeout=2,UnhealthyThreshold=2,HealthyThreshold=10"
+        "Target=HTTP:{instance_port}/,Interval=5,Timeout=2,UnhealthyThreshold=2,HealthyThreshold=10"
     );
     aws(
         &fleet,
@@ -63,8 +63,8 @@ fn an_instance_that_takes_long_to_start_costs_no_request() {
         Some(old),
         &[],
     );
-    let place = |number: &usize| SocketAddr::from((fleet.node(*number).address(), port));
-    let targets: Vec<_> = fleet.numbers().iter().map(place).collect();
+    let target_of = |number: &usize| SocketAddr::from((fleet.node(*number).address(), port));
+    let targets: Vec<_> = fleet.numbers().iter().map(target_of).collect();
     for target in &targets {
         wait_for("the first instance serves", PATIENCE, || {
             ask_from(fleet.outside(), *target, PATIENCE)
@@ -90,7 +90,7 @@ fn an_instance_that_takes_long_to_start_costs_no_request() {
     let _new_server = std::thread::scope(|scope| {
         let starting = scope.spawn(|| {
             std::thread::sleep(STARTS);
-            Backend::start(&machine, (new, instances).into(), "new")
+            Backend::start(&machine, (new, instance_port).into(), "new")
         });
         aws(&fleet, &key, "wait instance-in-service", Some(new), &[]);
         assert!(starting.is_finished(), "the instance was in service before it responded");
@@ -105,9 +105,9 @@ fn an_instance_that_takes_long_to_start_costs_no_request() {
     );
     for target in &targets {
         wait_for("only the new instance serves", PATIENCE, || {
-            let answer = ask_from(fleet.outside(), *target, PATIENCE);
-            match answer {
-                Ok(answer) if answer.body.ends_with("new") => Ok(()),
+            let response = ask_from(fleet.outside(), *target, PATIENCE);
+            match response {
+                Ok(response) if response.body.ends_with("new") => Ok(()),
                 other => Err(format!("{other:?}")),
             }
         });

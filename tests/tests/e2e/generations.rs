@@ -1,23 +1,25 @@
-//! Machines are replaced one by one, for ever, as instance refreshes do: the file of each names as seeds those that were there
-//! when it came, and they are gone one day. No write is ever refused.
+//! Replaces every machine in turn, as an Auto Scaling instance refresh does.
+//!
+//! Each node's seeds are the nodes that existed when it was launched, all of which are eventually removed. No write may
+//! be rejected.
 
 use hafleet_api::v1::node_status::Liveness;
 use hafleet_tests::agent::PORT;
 use hafleet_tests::fleet::PATIENCE;
 use hafleet_tests::{Fleet, is_long, wait_for, wait_until};
 
-/// How many nodes there are at a time.
+/// The number of nodes that run at a time.
 const SIZE: usize = 3;
-/// How often each of them is replaced.
+/// The number of generations of machines, including the initial one.
 const GENERATIONS: usize = 2;
 
-/// Waits until each of the nodes `there` sees all of them, and nobody else, and knows that it counts.
+/// Waits until each of `members` sees exactly those nodes as live and counts them towards the quorum.
 #[track_caller]
-fn wait_settled(fleet: &Fleet, there: &[usize]) {
-    for number in there {
+fn wait_settled(fleet: &Fleet, members: &[usize]) {
+    for number in members {
         wait_for("the membership has settled", PATIENCE, || {
             let status = fleet.status_of(*number)?;
-            let is_settled = status.nodes.len() == there.len()
+            let is_settled = status.nodes.len() == members.len()
                 && status.unmet_seeds.is_empty()
                 && status
                     .nodes
@@ -30,12 +32,12 @@ fn wait_settled(fleet: &Fleet, there: &[usize]) {
 
 #[test]
 #[ignore = "needs root"]
-fn all_machines_are_replaced_again_and_again_and_each_write_is_taken() {
+fn writes_succeed_while_all_machines_are_replaced() {
     let seeds_of = |id: &str| -> Vec<_> {
         let number = id.trim_start_matches('n').parse().unwrap_or(1);
         let first = usize::max(number, SIZE + 1) - SIZE;
-        let there = first..first + SIZE;
-        there
+        let seeds = first..first + SIZE;
+        seeds
             .map(|number| format!("10.77.0.{}:{PORT}", 10 + number))
             .collect()
     };
@@ -44,26 +46,26 @@ fn all_machines_are_replaced_again_and_again_and_each_write_is_taken() {
         .nodes(nodes)
         .settings(move |settings| settings.seeds = seeds_of(&settings.id))
         .prepare();
-    let mut there: Vec<_> = (1..=SIZE).collect();
-    for number in &there {
+    let mut members: Vec<_> = (1..=SIZE).collect();
+    for number in &members {
         fleet.node(*number).start_agent();
     }
-    wait_settled(&fleet, &there);
+    wait_settled(&fleet, &members);
     let mut writes = 0;
-    let mut write = |by: usize| {
+    let mut write = |via: usize| {
         writes += 1;
-        fleet.apply(by, &fleet.spec(&format!("write-{writes}")));
+        fleet.apply(via, &fleet.spec(&format!("write-{writes}")));
     };
     write(1);
     for next in SIZE + 1..=SIZE * GENERATIONS {
-        let old = there.remove(0);
+        let old = members.remove(0);
         fleet.node(next).start_agent();
-        there.push(next);
+        members.push(next);
         wait_for("the new node knows the leader", PATIENCE, || {
             let status = fleet.status_of(next)?;
             let leadership = status.leadership.as_ref();
-            let is_led = leadership.is_some_and(|leadership| !leadership.leader.is_empty());
-            is_led.then_some(()).ok_or(format!("{status:#?}"))
+            let has_leader = leadership.is_some_and(|leadership| !leadership.leader.is_empty());
+            has_leader.then_some(()).ok_or(format!("{status:#?}"))
         });
         write(next);
         let id = fleet.node(old).id();
@@ -71,24 +73,25 @@ fn all_machines_are_replaced_again_and_again_and_each_write_is_taken() {
         left.expect_code(0);
         wait_until("the old agent exits", PATIENCE, || !fleet.node(old).has_agent());
         write(next);
-        // As an upgrade does; the leader's turn comes too, and the last that came leads one day.
+        // Restart all nodes in turn, as an upgrade does. This includes the leader, so that newer nodes also become the
+        // leader.
         if is_long() || next == SIZE * GENERATIONS {
-            for number in there.clone() {
+            for number in members.clone() {
                 fleet.restart(number);
-                fleet.leader_among(&there);
+                fleet.leader_among(&members);
             }
         }
-        wait_settled(&fleet, &there);
-        write(there[0]);
+        wait_settled(&fleet, &members);
+        write(members[0]);
     }
-    // Whoever is left alone for a moment leads.
-    for number in there.clone() {
-        let others: Vec<_> = there.iter().copied().filter(|one| *one != number).collect();
+    // Whichever node is down, the other two elect a leader and accept writes.
+    for number in members.clone() {
+        let others: Vec<_> = members.iter().copied().filter(|member| *member != number).collect();
         fleet.kill_agent(number);
         fleet.leader_among(&others);
         write(others[0]);
         fleet.node(number).start_agent();
-        wait_settled(&fleet, &there);
+        wait_settled(&fleet, &members);
     }
-    fleet.wait_served_by(&there, &format!("write-{writes}"));
+    fleet.wait_served_by(&members, &format!("write-{writes}"));
 }

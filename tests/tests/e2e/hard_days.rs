@@ -1,4 +1,5 @@
-//! What breaks under an agent breaks no load balancer: the fleet goes on round it, and status names it.
+//! Network, address and disk faults on a node's host. Traffic is unaffected, the fleet works around the fault, and the
+//! status reports it.
 
 use std::process::Command;
 use std::time::Duration;
@@ -7,19 +8,19 @@ use hafleet_tests::fleet::PATIENCE;
 use hafleet_tests::load::{Load, Plan};
 use hafleet_tests::{Fleet, disk, wait_for};
 
-/// Waits until `number` tells of a problem of this kind, or of none.
-fn wait_told(fleet: &Fleet, number: usize, kind: &str, is_there: bool) {
-    wait_for(&format!("{kind} is reported: {is_there}"), PATIENCE, || {
+/// Waits until node `number` reports the problem `problem_id`, or no longer reports it if `should_exist` is false.
+fn wait_told(fleet: &Fleet, number: usize, problem_id: &str, should_exist: bool) {
+    wait_for(&format!("{problem_id} is reported: {should_exist}"), PATIENCE, || {
         let status = fleet.status_of(number)?;
-        let told: Vec<_> = status.problems.into_iter().map(|one| one.id).collect();
-        match told.iter().any(|known| known == kind) == is_there {
+        let reported: Vec<_> = status.problems.into_iter().map(|problem| problem.id).collect();
+        match reported.iter().any(|id| id == problem_id) == should_exist {
             true => Ok(()),
-            false => Err(format!("{told:?}")),
+            false => Err(format!("{reported:?}")),
         }
     });
 }
 
-/// Clients of the load balancers `numbers`, which serve from now on.
+/// Applies a spec and starts a client load on the nodes `numbers`.
 fn clients(fleet: &Fleet, numbers: &[usize]) -> Load {
     fleet.apply(1, &fleet.spec("before"));
     fleet.wait_served("before");
@@ -37,29 +38,29 @@ fn assert_none_lost(load: Load) {
     assert_eq!(outcome.failed(), 0, "{outcome}");
 }
 
-fn on(fleet: &Fleet, number: usize, words: &str) {
-    let mut words = words.split(' ');
-    let mut command = Command::new(words.next().unwrap_or_default());
-    fleet.node(number).namespace().output(command.args(words));
+fn on(fleet: &Fleet, number: usize, command_line: &str) {
+    let mut args = command_line.split(' ');
+    let mut command = Command::new(args.next().unwrap_or_default());
+    fleet.node(number).namespace().output(command.args(args));
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_write_goes_round_a_path_that_is_cut() {
+fn write_is_relayed_around_a_broken_path() {
     let fleet = Fleet::builder().start();
     let leader = fleet.leader();
-    let asked = fleet.follower();
-    let others = fleet.but(&[leader, asked]);
+    let follower = fleet.follower();
+    let others = fleet.but(&[leader, follower]);
     let load = clients(&fleet, &fleet.numbers());
     fleet
         .network()
-        .cut(fleet.node(leader).address(), fleet.node(asked).address());
+        .cut(fleet.node(leader).address(), fleet.node(follower).address());
     wait_told(&fleet, others[0], "path-cut", true);
-    fleet.apply_everywhere(asked, &fleet.spec("round"));
+    fleet.apply_everywhere(follower, &fleet.spec("round"));
     fleet.wait_served("round");
-    // What a node is asked for itself goes round as well.
+    // A request addressed to a specific node is also relayed.
     let shown = fleet
-        .client_of(asked)
+        .client_of(follower)
         .run(&["node", "show", &format!("n{leader}")]);
     shown.expect_code(0);
     assert_none_lost(load);
@@ -67,17 +68,17 @@ fn a_write_goes_round_a_path_that_is_cut() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_node_whose_port_is_closed_from_outside_follows_over_its_own_connections() {
+fn firewalled_node_replicates_over_outbound_connections() {
     let fleet = Fleet::builder().start();
-    let closed = fleet.follower();
+    let firewalled = fleet.follower();
     let load = clients(&fleet, &fleet.numbers());
     on(
         &fleet,
-        closed,
+        firewalled,
         "iptables -A INPUT ! -i lo -p tcp --dport 7440 -m conntrack --ctstate NEW -j DROP",
     );
-    fleet.restart(closed);
-    let others = fleet.but(&[closed]);
+    fleet.restart(firewalled);
+    let others = fleet.but(&[firewalled]);
     fleet.apply(others[0], &fleet.spec("closed"));
     fleet.wait_served("closed");
     wait_told(&fleet, others[0], "path-cut", true);
@@ -86,26 +87,26 @@ fn a_node_whose_port_is_closed_from_outside_follows_over_its_own_connections() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_node_that_lost_its_address_says_so_until_it_is_back() {
+fn lost_address_is_reported_until_restored() {
     let fleet = Fleet::builder().start();
-    let lost = fleet.follower();
-    let others = fleet.but(&[lost]);
-    let asked = others[0];
-    // Nobody reaches an address that is gone.
+    let affected = fleet.follower();
+    let others = fleet.but(&[affected]);
+    let observer = others[0];
+    // Send no load to the address that is about to be removed.
     let load = clients(&fleet, &others);
-    let address = fleet.node(lost).address();
-    let change = |words: String| on(&fleet, lost, &format!("ip address {words} dev eth0"));
+    let address = fleet.node(affected).address();
+    let change = |args: String| on(&fleet, affected, &format!("ip address {args} dev eth0"));
     change(format!("del {address}/24"));
     change("add 10.77.0.222/24".to_owned());
-    wait_told(&fleet, asked, "address-lost", true);
+    wait_told(&fleet, observer, "address-lost", true);
     change(format!("add {address}/24"));
-    wait_told(&fleet, asked, "address-lost", false);
+    wait_told(&fleet, observer, "address-lost", false);
     assert_none_lost(load);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_clone_is_refused_and_its_original_goes_on() {
+fn duplicate_node_is_rejected_and_the_original_keeps_running() {
     let fleet = Fleet::builder().start();
     let original = fleet.follower();
     let process = fleet.node(original).agent_process();
@@ -121,7 +122,7 @@ fn a_clone_is_refused_and_its_original_goes_on() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_leader_whose_disk_hangs_leaves_leading_to_others() {
+fn leader_with_a_hung_disk_is_replaced() {
     if !disk::can_mount_files() {
         return;
     }
@@ -130,14 +131,14 @@ fn a_leader_whose_disk_hangs_leaves_leading_to_others() {
     let others = fleet.but(&[leader]);
     let load = clients(&fleet, &fleet.numbers());
     let data = fleet.node(leader).settings().data();
-    // It hangs while the agent writes files, also those of HAProxy.
+    // The disk hangs while the agent is writing files, including HAProxy's.
     fleet.apply(leader, &fleet.spec("amid"));
     let hanging = disk::hang(&data);
     wait_for("another node leads", Duration::from_secs(30), || {
         let status = fleet.status_of(others[0])?;
-        let leads = status.leadership.unwrap_or_default().leader;
-        match leads.is_empty() || leads == format!("n{leader}") {
-            true => Err(leads),
+        let leader_id = status.leadership.unwrap_or_default().leader;
+        match leader_id.is_empty() || leader_id == format!("n{leader}") {
+            true => Err(leader_id),
             false => Ok(()),
         }
     });

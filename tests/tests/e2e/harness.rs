@@ -1,4 +1,4 @@
-//! The harness itself: what a fault does, what a load counts, and that nothing is left behind.
+//! Tests of the test harness: network faults, the load generator and cleanup.
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -17,68 +17,68 @@ const ONE: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 11);
 const OTHER: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 12);
 
 fn connected() -> (Namespace, Namespace, Network) {
-    let (one, other, network) = (
+    let (client, server, network) = (
         Namespace::new("one"),
         Namespace::new("other"),
         Network::new(),
     );
-    network.attach(&one, ONE);
-    network.attach(&other, OTHER);
-    (one, other, network)
+    network.attach(&client, ONE);
+    network.attach(&server, OTHER);
+    (client, server, network)
 }
 
-/// Asks once, and gives a busy machine time to answer.
+/// Sends one request, with a timeout that is long enough for a busy machine.
 fn ask_once(namespace: &Namespace, address: SocketAddr) -> Result<String, Fault> {
-    ask_from(namespace, address, Duration::from_secs(5)).map(|answer| answer.body)
+    ask_from(namespace, address, Duration::from_secs(5)).map(|response| response.body)
 }
 
-/// Asks once, and takes half a second without an answer for silence.
+/// Sends one request that is expected to time out, and waits only half a second.
 fn ask_in_vain(namespace: &Namespace, address: SocketAddr) -> Result<String, Fault> {
-    ask_from(namespace, address, Duration::from_millis(500)).map(|answer| answer.body)
+    ask_from(namespace, address, Duration::from_millis(500)).map(|response| response.body)
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_cut_is_silent_and_heals() {
-    let (one, other, network) = connected();
-    let backend = Backend::start(&other, (OTHER, 80).into(), "here");
-    assert_eq!(ask_once(&one, backend.address()).as_deref(), Ok("here"));
-    assert_eq!(ask_once(&one, (OTHER, 81).into()), Err(Fault::Refused));
+fn partition_drops_packets_until_healed() {
+    let (client, server, network) = connected();
+    let backend = Backend::start(&server, (OTHER, 80).into(), "here");
+    assert_eq!(ask_once(&client, backend.address()).as_deref(), Ok("here"));
+    assert_eq!(ask_once(&client, (OTHER, 81).into()), Err(Fault::Refused));
 
     network.cut(ONE, OTHER);
-    assert_eq!(ask_in_vain(&one, backend.address()), Err(Fault::TimedOut));
+    assert_eq!(ask_in_vain(&client, backend.address()), Err(Fault::TimedOut));
     network.heal(ONE, OTHER);
-    assert_eq!(ask_once(&one, backend.address()).as_deref(), Ok("here"));
+    assert_eq!(ask_once(&client, backend.address()).as_deref(), Ok("here"));
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_gate_goes_also_after_the_network_that_it_is_in() {
+fn gate_can_be_dropped_after_its_namespace() {
     let namespace = Namespace::new("one");
     let gate = namespace.run(|| {
-        let behind = (Ipv4Addr::LOCALHOST, 9).into();
-        Gate::before(behind)
+        let upstream = (Ipv4Addr::LOCALHOST, 9).into();
+        Gate::before(upstream)
     });
     drop(namespace);
-    let (gone, wait) = std::sync::mpsc::channel();
+    let (sender, receiver) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
         drop(gate);
-        gone.send(())
+        sender.send(())
     });
-    let limit = Duration::from_secs(20);
-    assert!(wait.recv_timeout(limit).is_ok(), "dropping the gate hangs");
+    let timeout = Duration::from_secs(20);
+    assert!(receiver.recv_timeout(timeout).is_ok(), "dropping the gate hangs");
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_load_is_steady_and_counts_each_kind_of_failure() {
-    let (one, other, _network) = connected();
-    let backend = Backend::start(&other, (OTHER, 80).into(), "here");
+fn load_keeps_its_rate_and_counts_failures_by_kind() {
+    let (client, server, _network) = connected();
+    let backend = Backend::start(&server, (OTHER, 80).into(), "here");
     let targets = vec![backend.address(), (OTHER, 81).into()];
-    let load = Load::start(&one, Plan { targets, rate: 400 });
-    let begun = std::time::Instant::now();
+    let load = Load::start(&client, Plan { targets, rate: 400 });
+    let started = std::time::Instant::now();
     wait_until("a second passes", Duration::from_secs(5), || {
-        begun.elapsed() > Duration::from_secs(1)
+        started.elapsed() > Duration::from_secs(1)
     });
     let outcome = load.stop();
     assert!((350..=800).contains(&outcome.sent), "{outcome}");
@@ -100,9 +100,9 @@ fn a_load_is_steady_and_counts_each_kind_of_failure() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_plain_haproxy_passes_requests_on() {
-    let (one, other, _network) = connected();
-    let backend = Backend::start(&one, (ONE, 80).into(), "here");
+fn standalone_haproxy_forwards_requests() {
+    let (client, server, _network) = connected();
+    let backend = Backend::start(&client, (ONE, 80).into(), "here");
     let scratch = Scratch::new();
     let configuration = format!(
         "defaults\n mode http\n timeout connect 5s\n timeout client 5s\n timeout server 5s\n\
@@ -111,26 +111,26 @@ fn a_plain_haproxy_passes_requests_on() {
     );
     let file = scratch.file("haproxy.cfg", &configuration);
     let mut command = Command::new("haproxy");
-    other.output(command.arg("-D").arg("-f").arg(file).stderr(Stdio::null()));
+    server.output(command.arg("-D").arg("-f").arg(file).stderr(Stdio::null()));
     wait_until("HAProxy responds", Duration::from_secs(5), || {
-        ask_once(&one, (OTHER, 8080).into()).as_deref() == Ok("here")
+        ask_once(&client, (OTHER, 8080).into()).as_deref() == Ok("here")
     });
-    assert_eq!(other.processes().len(), 1);
+    assert_eq!(server.processes().len(), 1);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn nothing_is_left_behind_even_by_a_panic() {
+fn resources_are_cleaned_up_after_a_panic() {
     let (mut names, mut processes, mut path) = (Vec::new(), Vec::new(), None);
     let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-        let (one, other, _network) = connected();
+        let (client, server, _network) = connected();
         let scratch = Scratch::new();
-        one.output(Command::new("sh").args(["-c", "sleep 1000 >/dev/null 2>&1 &"]));
-        names = vec![one.name().to_owned(), other.name().to_owned()];
+        client.output(Command::new("sh").args(["-c", "sleep 1000 >/dev/null 2>&1 &"]));
+        names = vec![client.name().to_owned(), server.name().to_owned()];
         wait_until("a process starts", Duration::from_secs(5), || {
-            one.processes().len() == 1
+            client.processes().len() == 1
         });
-        processes = one.processes();
+        processes = client.processes();
         path = Some(scratch.path().to_owned());
         panic!("on purpose");
     }));

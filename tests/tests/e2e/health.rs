@@ -1,4 +1,4 @@
-//! A fleet says what is wrong with it: to people, to scripts, to Prometheus and to receivers of StatsD.
+//! Monitoring: status, health checks, Prometheus metrics, StatsD and OpenTelemetry traces.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -15,7 +15,7 @@ use opentelemetry_proto::tonic::trace::v1::Span;
 use prost::Message as _;
 use serde_json::Value;
 
-/// A fleet whose agents tell their figures, and push them to a receiver on their machine.
+/// Starts a fleet whose agents export Prometheus metrics and push StatsD metrics to localhost.
 fn watched() -> Fleet {
     let builder = Fleet::builder().settings(|settings| {
         watch(settings);
@@ -25,7 +25,7 @@ fn watched() -> Fleet {
     builder.start()
 }
 
-/// A spec with one checked server, outside on `port`.
+/// Returns a spec with one health-checked external server on `port`.
 fn checked(fleet: &Fleet, port: u16) -> String {
     let server = fleet.outside_address();
     format!(
@@ -35,14 +35,14 @@ fn checked(fleet: &Fleet, port: u16) -> String {
     )
 }
 
-/// What a program prints that runs where `client` is.
+/// Runs `program` in the namespace of `client` and returns its stdout.
 fn printed(client: &Client<'_>, program: &str, arguments: &[&str]) -> String {
     let mut command = Command::new(program);
     command.args(arguments);
     client.finish(command).expect_code(0).stdout
 }
 
-/// A page of node `number`, asked for from outside.
+/// Fetches `path` from the HTTP listener of node `number` with the scrape token.
 fn page(fleet: &Fleet, number: usize, path: &str) -> String {
     let url = format!("https://{}:7443{path}", fleet.node(number).address());
     let token = format!("Authorization: Bearer {TOKEN}");
@@ -58,7 +58,7 @@ fn status_of(fleet: &Fleet, number: usize, path: &str) -> String {
 
 #[test]
 #[ignore = "needs root"]
-fn a_spec_that_takes_a_backend_down_fails_and_goes_back() {
+fn apply_fails_and_can_roll_back_when_a_backend_goes_down() {
     let fleet = watched();
     let _server = fleet.start_servers([8101]);
     let client = fleet.client();
@@ -73,12 +73,12 @@ fn a_spec_that_takes_a_backend_down_fails_and_goes_back() {
         bad.stderr.contains(&format!("hafleet rollback {good}")),
         "{bad}"
     );
-    // HAProxy does not tell the words of a check while the next one is under way.
+    // HAProxy does not report the result of a check while the next check is running.
     wait_for("the status reports the backend as down", PATIENCE, || {
         let status = client.run(&["status"]).expect_code(0).stdout;
-        let words = ["clients notice 1 problem", "Connection refused"];
-        let is_told = words.iter().all(|words| status.contains(words));
-        is_told.then_some(()).ok_or(status)
+        let expected = ["clients notice 1 problem", "Connection refused"];
+        let is_reported = expected.iter().all(|expected| status.contains(expected));
+        is_reported.then_some(()).ok_or(status)
     });
     let check = client.run(&["check", "health"]);
     assert_eq!(check.code, Some(2), "{check}");
@@ -87,26 +87,26 @@ fn a_spec_that_takes_a_backend_down_fails_and_goes_back() {
         servers.stdout.contains("app/s1") && servers.stdout.contains("DOWN"),
         "{servers}"
     );
-    let wrong = client.run(&["servers", "apb"]);
-    assert!(wrong.stderr.contains("did you mean \"app\""), "{wrong}");
+    let misspelled = client.run(&["servers", "apb"]);
+    assert!(misspelled.stderr.contains("did you mean \"app\""), "{misspelled}");
 
     client
         .apply(&checked(&fleet, 8101), &["--wait", "30s"])
         .expect_code(0);
-    // A server that moves begins afresh, and is not down until its new place has been asked.
+    // Changing a server's address resets its state, so it is not down until the new address has been checked.
     let status = client.run(&["status"]).expect_code(0);
     assert!(status.stdout.contains("all is well"), "{status}");
     let options = ["--wait", "30s", "--rollback-on-failure"];
-    let back = client.apply(&checked(&fleet, 8199), &options);
-    assert_eq!(back.code, Some(1), "{back}");
-    assert!(back.stderr.contains("rolled back to"), "{back}");
+    let rolled_back = client.apply(&checked(&fleet, 8199), &options);
+    assert_eq!(rolled_back.code, Some(1), "{rolled_back}");
+    assert!(rolled_back.stderr.contains("rolled back to"), "{rolled_back}");
     let spec = client.run(&["spec", "get"]).expect_code(0);
     assert!(spec.stdout.contains("8101"), "{spec}");
 }
 
 #[test]
 #[ignore = "needs root"]
-fn prometheus_scrapes_a_fleet_and_sees_what_is_wrong() {
+fn prometheus_scrapes_metrics_and_problems() {
     let fleet = watched();
     let _server = fleet.start_servers([8101]);
     let client = fleet.client();
@@ -130,7 +130,7 @@ fn prometheus_scrapes_a_fleet_and_sees_what_is_wrong() {
     });
 
     let prometheus = Prometheus::start(&fleet, Pace::Delivered);
-    let wait = |what: &str, expression: &str, count| prometheus.wait(what, expression, count);
+    let wait = |description: &str, expression: &str, count| prometheus.wait(description, expression, count);
     wait("all agents are scraped", "up == 1", 3);
     wait("there is one leader", "hafleet_is_leader == 1", 1);
     wait(
@@ -154,25 +154,26 @@ fn prometheus_scrapes_a_fleet_and_sees_what_is_wrong() {
     wait("the dead node is reported", "hafleet_problem{id=\"node-silent\"}", 1);
 }
 
-/// The series on a page of figures, each with its sorted labels but `fleet` and `node`; those without a number are left out.
+/// Returns the series in a metrics page, with sorted labels other than `fleet` and `node`. Series with the value NaN
+/// are omitted.
 fn series(page: &str) -> BTreeSet<String> {
     let lines = page.lines().filter(|line| !line.starts_with('#'));
     let lines = lines.filter_map(|line| line.rsplit_once(' '));
-    let told = lines.filter(|(_, value)| *value != "NaN");
-    let told = told.map(|(series, _)| {
+    let samples = lines.filter(|(_, value)| *value != "NaN");
+    let samples = samples.map(|(series, _)| {
         let (name, labels) = series.split_once('{').unwrap_or((series, ""));
         let labels = labels.trim_end_matches(['}', ',']).split(',');
-        let is_ours = |label: &&str| !label.starts_with("fleet=") && !label.starts_with("node=");
-        let mut labels: Vec<_> = labels.filter(is_ours).collect();
+        let is_haproxy_label = |label: &&str| !label.starts_with("fleet=") && !label.starts_with("node=");
+        let mut labels: Vec<_> = labels.filter(is_haproxy_label).collect();
         labels.sort_unstable();
         format!("{name} {}", labels.join(","))
     });
-    told.collect()
+    samples.collect()
 }
 
 #[test]
 #[ignore = "needs root"]
-fn haproxys_figures_are_those_of_its_own_exporter() {
+fn haproxy_metrics_match_the_built_in_exporter() {
     let fleet = Fleet::builder().nodes(1).settings(watch).start();
     let _server = fleet.start_servers([8101]);
     let spec = checked(&fleet, 8101).replace(
@@ -182,32 +183,33 @@ fn haproxys_figures_are_those_of_its_own_exporter() {
     );
     fleet.apply_everywhere(1, &spec);
     let arguments = ["-sS", "--max-time", "20", "http://127.0.0.1:8405/metrics"];
-    let theirs = fleet.node(1).namespace().run(|| {
+    let built_in = fleet.node(1).namespace().run(|| {
         let output = Command::new("curl").args(arguments).output();
         output.expect("curl is installed").stdout
     });
-    let theirs = series(&String::from_utf8_lossy(&theirs));
-    assert!(theirs.len() > 200, "{theirs:?}");
-    let ours = series(&page(&fleet, 1, "/metrics"));
-    // An old name of another figure; results that a check did not have, and the code of one that has none.
-    let is_told = |name: &String| {
+    let built_in = series(&String::from_utf8_lossy(&built_in));
+    assert!(built_in.len() > 200, "{built_in:?}");
+    let exported = series(&page(&fleet, 1, "/metrics"));
+    // The agent omits a legacy alias of another metric, check results that did not occur, and the code of a check that
+    // has none.
+    let is_required = |name: &String| {
         !name.starts_with("haproxy_backend_agg_server_check_status ")
             && !name.starts_with("haproxy_server_check_status ")
             && !name.starts_with("haproxy_server_check_code ")
     };
-    let missing: Vec<_> = theirs
-        .difference(&ours)
-        .filter(|name| is_told(name))
+    let missing: Vec<_> = built_in
+        .difference(&exported)
+        .filter(|name| is_required(name))
         .collect();
     assert!(missing.is_empty(), "{missing:#?}");
 }
 
-/// All spans that a receiver has written to `file`.
+/// Decodes all spans that the OTLP receiver has written to `file`.
 fn spans(file: &Path) -> Vec<Span> {
     let text = fs::read_to_string(file).unwrap_or_default();
     let lines = text.lines().map(|line| {
         let bytes = (0..line.len()).step_by(2);
-        let bytes = bytes.map(|at| u8::from_str_radix(&line[at..at + 2], 16).expect("hex"));
+        let bytes = bytes.map(|offset| u8::from_str_radix(&line[offset..offset + 2], 16).expect("hex"));
         let bytes: Vec<_> = bytes.collect();
         ExportTraceServiceRequest::decode(&*bytes).expect("an OTLP message")
     });
@@ -218,7 +220,7 @@ fn spans(file: &Path) -> Vec<Span> {
 
 #[test]
 #[ignore = "needs root"]
-fn one_apply_is_one_trace_over_all_nodes() {
+fn apply_produces_one_trace_across_all_nodes() {
     let Some(python) = python() else { return };
     let collector = "http://10.77.0.1:4317";
     let builder = Fleet::builder().settings(move |settings| {
@@ -229,7 +231,7 @@ fn one_apply_is_one_trace_over_all_nodes() {
     let client = fleet.client();
     let spec = checked(&fleet, 8101);
     let explained = client.apply(&spec, &["--explain"]).expect_code(0);
-    for words in [
+    for expected in [
         "prepare the call",
         "check with HAProxy",
         "start the new process",
@@ -237,9 +239,9 @@ fn one_apply_is_one_trace_over_all_nodes() {
         "n2",
         "n3",
     ] {
-        assert!(explained.stdout.contains(words), "{explained}");
+        assert!(explained.stdout.contains(expected), "{explained}");
     }
-    // A collector that is away delays nothing, and gets everything once it is there.
+    // An unreachable collector delays nothing, and receives all spans once it is up.
     wait_for("the export failure is reported", PATIENCE, || {
         let status = client.run(&["status"]);
         match status.stdout.contains("cannot send its traces") {
@@ -272,8 +274,8 @@ fn one_apply_is_one_trace_over_all_nodes() {
         let id: String = span.trace_id.iter().map(|b| format!("{b:02x}")).collect();
         assert_eq!(id, trace_id, "{span:?}");
         assert!(span.end_time_unix_nano >= span.start_time_unix_nano);
-        let is_below = |parent: &Span| parent.span_id == span.parent_span_id;
-        assert!(span == root || spans.iter().any(is_below), "{span:?}");
+        let is_parent = |parent: &Span| parent.span_id == span.parent_span_id;
+        assert!(span == root || spans.iter().any(is_parent), "{span:?}");
     }
     let audit = client.run(&["audit", "--output", "json"]).expect_code(0);
     assert!(audit.stdout.contains(trace_id), "{audit}");
@@ -282,18 +284,18 @@ fn one_apply_is_one_trace_over_all_nodes() {
 }
 
 #[test]
-fn each_delivered_rule_fires_when_it_should() {
+fn shipped_alert_rules_pass_their_unit_tests() {
     let mut command = Command::new("promtool");
     command.args(["test", "rules", "hafleet.rules.test.yml"]);
     command.current_dir(repository().join("deploy/prometheus"));
     let output = command.output().expect("promtool is installed");
-    let words = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{words}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{stderr}");
 }
 
 #[test]
 #[ignore = "needs root"]
-fn what_statsd_counts_stays_right_over_reloads() {
+fn statsd_counters_stay_correct_across_reloads() {
     let fleet = watched();
     let compared = statsd::over_reloads(&fleet, 4, 100);
     assert_eq!(compared.told, compared.answered);

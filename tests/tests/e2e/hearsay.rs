@@ -1,7 +1,8 @@
-//! A node with a certificate of the fleet that tells the others lies about third nodes.
+//! Forged gossip about other nodes, sent with a valid node certificate.
 //!
-//! Nobody can verify what one node says of another. What is held here: nobody falls over it, an earlier run is not believed,
-//! and a node of which lies are believed notices, and is heard again after a restart (invariants I5 and I6).
+//! Gossip about a third node cannot be verified. These tests check that no agent panics, that state from an earlier
+//! generation is ignored, and that the victim detects accepted forgeries and recovers after a restart (invariants I5
+//! and I6).
 
 use hafleet_api::v1::{self, node_status::Liveness};
 use hafleet_tests::fleet::PATIENCE;
@@ -10,49 +11,49 @@ use hafleet_tests::stranger::Stranger;
 use hafleet_tests::{Fleet, wait_for};
 use tonic::Code;
 
-/// A zone that no node is in.
+/// A zone that no real node has.
 const NOWHERE: &str = "nowhere-at-all";
 
-/// The node whose agent is gone, and whose certificate the liar has.
+/// The node whose certificate is used to send forged gossip.
 const LIAR: usize = 3;
 
-/// Says `hearsay` to the agent of node `hearer`, who takes it.
+/// Sends `gossip` to node `receiver` and asserts that the call succeeds.
 #[track_caller]
-fn tell(fleet: &Fleet, hearer: usize, hearsay: &Hearsay) {
-    let liar = fleet.node(LIAR);
-    let stranger = Stranger::new(liar, &liar.settings().identity);
-    let call = hearsay.call(&liar.endpoint());
-    let answer = stranger.call(fleet.node(hearer), "/hafleet.v1.Peer/Gossip", call);
-    assert_eq!(answer.as_deref().ok(), Some(&[][..]), "{answer:?}");
+fn tell(fleet: &Fleet, receiver: usize, gossip: &Hearsay) {
+    let forger = fleet.node(LIAR);
+    let client = Stranger::new(forger, &forger.settings().identity);
+    let call = gossip.call(&forger.endpoint());
+    let response = client.call(fleet.node(receiver), "/hafleet.v1.Peer/Gossip", call);
+    assert_eq!(response.as_deref().ok(), Some(&[][..]), "{response:?}");
 }
 
 #[test]
 #[ignore = "needs root"]
-fn that_a_node_leaves_counts_from_that_node_alone() {
+fn only_the_node_itself_can_announce_that_it_leaves() {
     let (fleet, _) = Fleet::serving();
     let operator = fleet.authority().person("olga", "operator");
-    let person = Stranger::elsewhere(fleet.outside(), &operator);
+    let user = Stranger::elsewhere(fleet.outside(), &operator);
     let leader = fleet.leader_among(&[1, 2, LIAR]);
     let generation = known(&fleet, leader, LIAR).generation;
-    for asked in fleet.numbers() {
-        let refused = person.leaves(fleet.node(asked), generation, None);
-        let refused = refused.expect_err("a user cannot announce a leave");
-        assert_eq!(refused.code(), Code::PermissionDenied, "{refused}");
+    for number in fleet.numbers() {
+        let rejected = user.leaves(fleet.node(number), generation, None);
+        let rejected = rejected.expect_err("a user cannot announce a leave");
+        assert_eq!(rejected.code(), Code::PermissionDenied, "{rejected}");
     }
-    // As an agent of 0.2.0 hands on that call of a person, while its node does not leave.
+    // A 0.2.0 agent relays a user's call in this way even though its node is not leaving.
     let node = Stranger::new(fleet.node(LIAR), &fleet.node(LIAR).settings().identity);
-    let refused = node.leaves(fleet.node(leader), generation, Some(&operator));
-    let refused = refused.expect_err("the node is not leaving");
-    assert!(refused.message().contains("has not said"), "{refused}");
+    let rejected = node.leaves(fleet.node(leader), generation, Some(&operator));
+    let rejected = rejected.expect_err("the node is not leaving");
+    assert!(rejected.message().contains("has not said"), "{rejected}");
     let status = fleet.status_of(leader).expect("the agent responds");
     assert!(status.removed.is_empty(), "{status:#?}");
 
-    // As it hands that on when its node leaves: before that, it has said that it leads no more.
+    // When the node really leaves, it first gossips that it is ineligible to lead, and then relays the same call.
     fleet.kill_agent(LIAR);
     let leader = fleet.leader_among(&[1, 2]);
     let address = fleet.node(LIAR).endpoint();
-    let about = Hearsay::about(fleet.node(LIAR).id(), generation, &address);
-    let unfit = about.says("unfit", "it is leaving the fleet", 1_000_000);
+    let gossip = Hearsay::about(fleet.node(LIAR).id(), generation, &address);
+    let unfit = gossip.says("unfit", "it is leaving the fleet", 1_000_000);
     tell(&fleet, leader, &unfit);
     let left = node.leaves(fleet.node(leader), generation, Some(&operator));
     assert!(left.is_ok(), "{left:?}");
@@ -64,80 +65,81 @@ fn node(status: &v1::FleetStatus, id: &str) -> Option<v1::NodeStatus> {
     status.nodes.iter().find(|node| node.id == id).cloned()
 }
 
-/// What node `hearer` knows of node `number`.
-fn known(fleet: &Fleet, hearer: usize, number: usize) -> v1::NodeStatus {
-    let status = fleet.status_of(hearer).expect("the agent responds");
+/// Returns the status of node `number` as seen by node `receiver`.
+fn known(fleet: &Fleet, receiver: usize, number: usize) -> v1::NodeStatus {
+    let status = fleet.status_of(receiver).expect("the agent responds");
     node(&status, fleet.node(number).id()).expect("the node is a member")
 }
 
-/// Waits until node `hearer` knows node `number` as the live run after `generation`, without a lie about it.
+/// Waits until node `receiver` sees node `number` as live, in a generation after `generation`, and without forged
+/// state.
 #[track_caller]
-fn wait_heard_again(fleet: &Fleet, hearer: usize, number: usize, generation: u64) {
+fn wait_heard_again(fleet: &Fleet, receiver: usize, number: usize, generation: u64) {
     let id = fleet.node(number).id();
     wait_for("the victim has recovered", PATIENCE, || {
-        let status = fleet.status_of(hearer)?;
-        let is_heard = node(&status, id).is_some_and(|node| {
+        let status = fleet.status_of(receiver)?;
+        let has_recovered = node(&status, id).is_some_and(|node| {
             node.liveness() == Liveness::Live
                 && node.generation > generation
                 && node.zone != NOWHERE
         });
-        is_heard.then_some(()).ok_or(format!("{status:#?}"))
+        has_recovered.then_some(()).ok_or(format!("{status:#?}"))
     });
 }
 
 #[test]
 #[ignore = "needs root"]
-fn lies_about_other_nodes_fell_nobody_and_are_over_when_those_start_again() {
+fn forged_gossip_causes_no_panic_and_clears_when_the_victim_restarts() {
     let (fleet, _) = Fleet::serving();
     fleet.kill_agent(LIAR);
     fleet.leader_among(&[1, 2]);
-    let (hearer, victim) = (2, 1);
+    let (receiver, victim) = (2, 1);
     let (id, address) = (fleet.node(victim).id(), fleet.node(victim).endpoint());
-    let first = known(&fleet, hearer, victim).generation;
-    let of = |generation| Hearsay::about(id, generation, &address);
+    let first = known(&fleet, receiver, victim).generation;
+    let gossip_for = |generation| Hearsay::about(id, generation, &address);
 
-    // An earlier run, which says that it leads in a term far ahead: nobody listens to it, and writes go on.
-    let earlier = of(first - 1)
+    // A leadership claim from an earlier generation is ignored despite its high term, and writes continue.
+    let earlier = gossip_for(first - 1)
         .says("claim", "4000000", 1)
         .says("zone", NOWHERE, 2);
-    tell(&fleet, hearer, &earlier);
+    tell(&fleet, receiver, &earlier);
     let second = fleet.apply(victim, &fleet.spec("second"));
     fleet.wait_applied(&[1, 2], &second);
     for number in [1, 2] {
-        let seen = known(&fleet, number, victim);
+        let victim_status = known(&fleet, number, victim);
         assert_eq!(
-            (seen.generation, seen.zone.as_str()),
+            (victim_status.generation, victim_status.zone.as_str()),
             (first, ""),
-            "{seen:#?}"
+            "{victim_status:#?}"
         );
         let status = fleet.status_of(number).expect("the agent responds");
         let term = status.leadership.clone().unwrap_or_default().term;
         assert!(term < 4_000_000, "{status:#?}");
     }
 
-    // This run, under versions that are yet to come: what it says itself would not be heard for ever.
-    tell(&fleet, hearer, &of(first).says("zone", NOWHERE, 1_000_000));
-    let said = fleet.node(victim).wait_ended();
+    // Forge future versions in the current generation, which would permanently mask the victim's own updates.
+    tell(&fleet, receiver, &gossip_for(first).says("zone", NOWHERE, 1_000_000));
+    let log = fleet.node(victim).wait_ended();
     assert!(
-        said.contains("told the fleet what this one never said"),
-        "{said}"
+        log.contains("told the fleet what this one never said"),
+        "{log}"
     );
     fleet.assert_serves(victim, "second");
     fleet.node(victim).start_agent();
-    wait_heard_again(&fleet, hearer, victim, first);
+    wait_heard_again(&fleet, receiver, victim, first);
 
-    // A run of the time to come.
-    let later = known(&fleet, hearer, victim).generation + 3_600_000;
-    tell(&fleet, hearer, &of(later).says("zone", NOWHERE, 1));
-    let said = fleet.node(victim).wait_ended();
-    assert!(said.contains("knows a later run of this node"), "{said}");
+    // Forge a future generation.
+    let later = known(&fleet, receiver, victim).generation + 3_600_000;
+    tell(&fleet, receiver, &gossip_for(later).says("zone", NOWHERE, 1));
+    let log = fleet.node(victim).wait_ended();
+    assert!(log.contains("knows a later run of this node"), "{log}");
     fleet.node(victim).start_agent();
-    wait_heard_again(&fleet, hearer, victim, later);
+    wait_heard_again(&fleet, receiver, victim, later);
 
-    // The liar's own node comes back, and all are one fleet.
+    // The forger's real agent restarts, and the fleet converges.
     fleet.node(LIAR).start_agent();
     fleet.wait_formed();
-    fleet.apply_everywhere(hearer, &fleet.spec("third"));
+    fleet.apply_everywhere(receiver, &fleet.spec("third"));
     for number in fleet.numbers() {
         let log = fleet.node(number).log_tail(usize::MAX);
         assert!(!log.contains("panicked"), "{log}");
