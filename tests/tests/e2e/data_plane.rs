@@ -233,7 +233,7 @@ fn apply_rejects_a_port_in_use_on_any_node() {
 #[test]
 #[ignore = "needs root"]
 fn spec_must_be_valid_for_every_haproxy_version_in_the_fleet() {
-    // HAProxy added the `pause` action after 3.1.
+    // HAProxy added the `pause` action in 3.1.
     let Some(other_binary) = other_haproxy([3, 1]) else {
         return;
     };

@@ -64,7 +64,7 @@ fn discovered_server_reaches_all_nodes_without_a_reload() {
     list.write(addresses(&servers));
     fleet.wait_served_from(&fleet.numbers(), &servers);
 
-    // Removing two of six servers stays below the threshold of the shrink guard.
+    // Removing two of six servers stays below `max_shrink`.
     list.write(addresses(&servers).skip(2));
     fleet.wait_served_from(&fleet.numbers(), &servers[2..]);
     load.stop_whole();

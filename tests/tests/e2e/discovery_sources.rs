@@ -84,7 +84,7 @@ fn replacing_elb_instances_takes_effect_immediately() {
     };
     fleet.apply(1, &spec(&first, 8101));
     fleet.wait_served_from(&fleet.numbers(), &[old]);
-    // This removes every previous server, which the shrink guard would delay for an ordinary source.
+    // This removes every previous server, which `shrink_confirm` would delay for an ordinary source.
     let started = std::time::Instant::now();
     fleet.apply(1, &spec(&second, 8102));
     fleet.wait_served_from(&fleet.numbers(), &[new]);

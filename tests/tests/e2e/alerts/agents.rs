@@ -13,33 +13,33 @@ use super::scene::{Entry, Scene, Undo, entry};
 
 /// Problems caused by `agent.toml` or by the files that it references.
 pub(crate) const WRITTEN: &[Entry] = &[
-    entry("lb-agent-user-unknown", |scene| {
-        let part =
+    entry("lb-agent-user-unknown", |fixture| {
+        let config =
             "[lb_agent]\ndefault_backend = \"app\"\nscope = \"node\"\nusers = [\"nobody-knows\"]\n";
-        scene.write_into_file(1, part.to_owned())
+        fixture.write_into_file(1, config.to_owned())
     }),
-    entry("metrics-not-sent", |scene| {
-        let part = "[statsd]\nreceivers = [\"stats.invalid\"]\ninterval = \"1s\"\n";
-        scene.write_into_file(1, part.to_owned())
+    entry("metrics-not-sent", |fixture| {
+        let config = "[statsd]\nreceivers = [\"stats.invalid\"]\ninterval = \"1s\"\n";
+        fixture.write_into_file(1, config.to_owned())
     }),
-    entry("elb-in-clear", |scene| {
-        scene.write_into_file(2, elb(scene, 2, "tls = false\n"))
+    entry("elb-in-clear", |fixture| {
+        fixture.write_into_file(2, elb(fixture, 2, "tls = false\n"))
     }),
-    entry("port-taken", |scene| {
-        let node = scene.fleet.node(3);
+    entry("port-taken", |fixture| {
+        let node = fixture.fleet.node(3);
         let address = (node.address(), 7442);
-        let other = node.namespace().run(|| TcpListener::bind(address));
-        let other = other.expect("a free port");
-        let undo = scene.write_into_file(3, elb(scene, 3, ""));
+        let listener = node.namespace().run(|| TcpListener::bind(address));
+        let listener = listener.expect("a free port");
+        let undo = fixture.write_into_file(3, elb(fixture, 3, ""));
         Box::new(|| {
-            drop(other);
+            drop(listener);
             undo();
         })
     }),
-    entry("traces-not-sent", |scene| {
-        let part = "[traces]\notlp = \"http://127.0.0.1:4317\"\n";
-        let undo = scene.write_into_file(3, part.to_owned());
-        scene.apply(&scene.spec.replace("first", "traced"));
+    entry("traces-not-sent", |fixture| {
+        let config = "[traces]\notlp = \"http://127.0.0.1:4317\"\n";
+        let undo = fixture.write_into_file(3, config.to_owned());
+        fixture.apply(&fixture.spec.replace("first", "traced"));
         undo
     }),
     entry("scrape-token-refused", open_token),
@@ -47,68 +47,68 @@ pub(crate) const WRITTEN: &[Entry] = &[
 
 /// Problems with connectivity and node identity. A duplicate node is still reported for almost a minute after it stops.
 pub(crate) const THERE: &[Entry] = &[
-    entry("path-cut", |scene| {
-        let [one, other] = [1, 2].map(|number| scene.fleet.node(number).address());
-        scene.fleet.network().cut(one, other);
-        Box::new(move || scene.fleet.network().heal(one, other))
+    entry("path-cut", |fixture| {
+        let [one, other] = [1, 2].map(|number| fixture.fleet.node(number).address());
+        fixture.fleet.network().cut(one, other);
+        Box::new(move || fixture.fleet.network().heal(one, other))
     }),
-    entry("twins", |scene| {
-        let clone = scene.fleet.twin(3);
+    entry("twins", |fixture| {
+        let clone = fixture.fleet.twin(3);
         clone.start_agent();
         Box::new(move || {
             drop(clone);
             if !is_long() {
                 // Restart the original, which remembers the duplicate that it rejected.
-                scene.fleet.restart(3);
+                fixture.fleet.restart(3);
             }
         })
     }),
-    entry("identity-ends", |scene| {
-        let file = scene.fleet.node(1).settings().identity.join("cert.pem");
-        let good = fs::read(&file).expect("a certificate");
+    entry("identity-ends", |fixture| {
+        let file = fixture.fleet.node(1).settings().identity.join("cert.pem");
+        let original = fs::read(&file).expect("a certificate");
         fs::write(&file, "no certificate").expect("a file");
-        Box::new(move || fs::write(&file, &good).expect("a file"))
+        Box::new(move || fs::write(&file, &original).expect("a file"))
     })
-    .clients(|scene| scene.fail(&[1], 8080)),
+    .clients(|fixture| fixture.fail(&[1], 8080)),
 ];
 
 /// Scenarios that stop or replace an agent. They must run separately.
 pub(crate) const GONE: &[Entry] = &[
-    entry("node-silent", |scene| {
-        scene.fleet.kill_agent(3);
-        Box::new(|| scene.fleet.node(3).start_agent())
+    entry("node-silent", |fixture| {
+        fixture.fleet.kill_agent(3);
+        Box::new(|| fixture.fleet.node(3).start_agent())
     }),
-    entry("versions-apart", |scene| {
-        let node = scene.fleet.node(3);
+    entry("versions-apart", |fixture| {
+        let node = fixture.fleet.node(3);
         let mut settings = node.settings().clone();
-        settings.program = other_version(scene.fleet);
+        settings.program = other_version(fixture.fleet);
         node.terminate_agent();
         node.start_agent_as(&settings);
-        Box::new(|| scene.fleet.restart(3))
+        Box::new(|| fixture.fleet.restart(3))
     }),
-    entry("own-configuration", |scene| {
-        let part = "[lb_agent]\ndefault_backend = \"app\"\nscope = \"node\"\n";
-        let undo = scene.write_into_file(2, part.to_owned());
-        let (own, server) = (scene.fleet.node(2).address(), scene.fleet.outside_address());
+    entry("own-configuration", |fixture| {
+        let config = "[lb_agent]\ndefault_backend = \"app\"\nscope = \"node\"\n";
+        let undo = fixture.write_into_file(2, config.to_owned());
+        let (address, server) = (fixture.fleet.node(2).address(), fixture.fleet.outside_address());
         let configuration = format!(
             "defaults\n    mode http\n    timeout connect 5s\n    timeout client 30s\n    timeout server 30s\n\
-                 frontend web\n    bind {own}:8080\n    default_backend app\nbackend app\n    server s1 {server}:8001\n"
+                 frontend web\n    bind {address}:8080\n    default_backend app\nbackend app\n    server s1 {server}:8001\n"
         );
-        let file = scene.fleet.scratch().file("own.cfg", &configuration);
+        let file = fixture.fleet.scratch().file("own.cfg", &configuration);
         let url = "http://127.0.0.1:6666/reloadHaproxy";
-        scene.on(
+        fixture.on(
             2,
             &format!("curl -sf --data-binary @{} {url}", file.display()),
         );
         Box::new(|| {
-            scene.run("node follow-fleet n2");
+            fixture.run("node follow-fleet n2");
             undo();
         })
     }),
 ];
 
-fn elb(scene: &Scene<'_>, number: usize, extra_config: &str) -> String {
-    let address = scene.fleet.node(number).address();
+fn elb(fixture: &Scene<'_>, number: usize, extra_config: &str) -> String {
+    let address = fixture.fleet.node(number).address();
     format!("[elb]\nlisten = \"{address}:7442\"\n{extra_config}")
 }
 
@@ -139,8 +139,8 @@ fn command(page: &str, needle: &str) -> String {
 }
 
 /// Creates a world-readable scrape token. The undo step replaces the token with the command from the manual.
-fn open_token<'s>(scene: &'s Scene<'_>) -> Undo<'s> {
-    let file = token_of(scene.fleet.node(2).settings());
+fn open_token<'s>(fixture: &'s Scene<'_>) -> Undo<'s> {
+    let file = token_of(fixture.fleet.node(2).settings());
     let run = move |command: &str| {
         let status = Command::new("sh").args(["-c", command]).status();
         assert!(status.expect("sh starts").success(), "{command}");
@@ -153,7 +153,7 @@ fn open_token<'s>(scene: &'s Scene<'_>) -> Undo<'s> {
         let token = fs::read_to_string(&file).expect("a token");
         let url = format!(
             "https://{}:7443/metrics?scope=",
-            scene.fleet.node(2).address()
+            fixture.fleet.node(2).address()
         );
         let mut curl = Command::new("curl");
         curl.args([
@@ -162,7 +162,7 @@ fn open_token<'s>(scene: &'s Scene<'_>) -> Undo<'s> {
             &format!("Authorization: Bearer {}", token.trim()),
             &url,
         ]);
-        scene.fleet.client().finish(curl).stdout
+        fixture.fleet.client().finish(curl).stdout
     };
     let response = scrape();
     assert!(response.contains("hafleet status"), "{response}");

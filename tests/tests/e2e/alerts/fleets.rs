@@ -14,20 +14,20 @@ use super::scene::{Entry, Scene, Undo, entry};
 
 /// Scenarios for a two-node fleet.
 pub(crate) const HALVES: &[Entry] = &[
-    entry("no-majority", |scene| {
-        scene.fleet.kill_agent(2);
-        scene.away.set(Some(2));
+    entry("no-majority", |fixture| {
+        fixture.fleet.kill_agent(2);
+        fixture.away.set(Some(2));
         Box::new(|| {
-            scene.fleet.node(2).start_agent();
-            scene.away.set(None);
+            fixture.fleet.node(2).start_agent();
+            fixture.away.set(None);
         })
     }),
     entry("conflict", part),
 ];
 
 /// Partitions the fleet, removes each node from the other's membership, and applies a different spec on each side.
-fn part<'s>(scene: &'s Scene<'_>) -> Undo<'s> {
-    let fleet = scene.fleet;
+fn part<'s>(fixture: &'s Scene<'_>) -> Undo<'s> {
+    let fleet = fixture.fleet;
     fleet.cut_all();
     for (number, other) in [(1, "n2"), (2, "n1")] {
         wait_for("the peer is considered dead", PATIENCE, || {
@@ -41,7 +41,7 @@ fn part<'s>(scene: &'s Scene<'_>) -> Undo<'s> {
         fleet.client_of(number).run(&forget).expect_code(0);
         let marker = format!("half-{number}");
         wait_for("the isolated node accepts a spec", PATIENCE, || {
-            let spec = scene.spec.replace("first", &marker);
+            let spec = fixture.spec.replace("first", &marker);
             let applied = fleet.client_of(number).apply(&spec, &[]);
             (applied.code == Some(0))
                 .then_some(())
@@ -52,11 +52,11 @@ fn part<'s>(scene: &'s Scene<'_>) -> Undo<'s> {
     fleet.wait_formed();
     Box::new(|| {
         wait_for("all conflicts are dismissed", PATIENCE, || {
-            let status = scene.client().status()?;
+            let status = fixture.client().status()?;
             let Some(conflict) = status.conflicts.first() else {
                 return Ok(());
             };
-            let dismissed = scene
+            let dismissed = fixture
                 .client()
                 .run(&["spec", "conflicts", "dismiss", &conflict.revision]);
             Err(dismissed.to_string())
@@ -65,14 +65,14 @@ fn part<'s>(scene: &'s Scene<'_>) -> Undo<'s> {
 }
 
 /// Scenarios for a fleet whose reloads are delayed by `reload_min_interval`.
-pub(crate) const BEHIND: &[Entry] = &[entry("node-behind", |scene| {
-    scene.apply(&scene.spec.replace("first", "second"));
+pub(crate) const BEHIND: &[Entry] = &[entry("node-behind", |fixture| {
+    fixture.apply(&fixture.spec.replace("first", "second"));
     // The lag is reported only after a minute.
-    let undo = go_to(scene, 100);
+    let undo = go_to(fixture, 100);
     Box::new(|| {
         undo();
         // Restoring the running spec needs no reload.
-        scene.apply(&scene.spec);
+        fixture.apply(&fixture.spec);
     })
 })];
 
@@ -102,34 +102,34 @@ fn record(knot: &Knot, name: &str, key: &str) -> String {
     )
 }
 
-fn with_knot<T>(scene: &Scene<'_>, action: impl FnOnce(&mut Knot) -> T) -> T {
-    action(scene.knot.borrow_mut().as_mut().expect("a name server"))
+fn with_knot<T>(fixture: &Scene<'_>, action: impl FnOnce(&mut Knot) -> T) -> T {
+    action(fixture.knot.borrow_mut().as_mut().expect("a name server"))
 }
 
 /// Returns whether `name` has no address records.
-fn is_nowhere(scene: &Scene<'_>, name: &str) -> bool {
-    with_knot(scene, |knot| knot.addresses(name)).is_empty()
+fn is_nowhere(fixture: &Scene<'_>, name: &str) -> bool {
+    with_knot(fixture, |knot| knot.addresses(name)).is_empty()
 }
 
 /// The leader reports DNS problems only after 10 s.
 const OF_NAMES: Duration = Duration::from_secs(25);
 
 pub(crate) const NAMES: &[Entry] = &[
-    entry("dns-unpublished", |scene| {
-        let more = with_knot(scene, |knot| record(knot, "api.example.com", "stranger"));
-        scene.apply(&format!("{}{more}", scene.spec));
-        Box::new(|| drop(scene.apply(&scene.spec)))
+    entry("dns-unpublished", |fixture| {
+        let extra_record = with_knot(fixture, |knot| record(knot, "api.example.com", "stranger"));
+        fixture.apply(&format!("{}{extra_record}", fixture.spec));
+        Box::new(|| drop(fixture.apply(&fixture.spec)))
     })
     .within(OF_NAMES)
-    .clients(|scene| is_nowhere(scene, "api.example.com.")),
-    entry("dns-not-as-wanted", |scene| {
-        with_knot(scene, Knot::stop);
+    .clients(|fixture| is_nowhere(fixture, "api.example.com.")),
+    entry("dns-not-as-wanted", |fixture| {
+        with_knot(fixture, Knot::stop);
         // Force an update. Otherwise the leader notices the outage only when it renews the record's lease.
-        scene.apply(&scene.spec.replace("ttl: 5s", "ttl: 6s"));
+        fixture.apply(&fixture.spec.replace("ttl: 5s", "ttl: 6s"));
         Box::new(|| {
-            let mut knot = scene.knot.take().expect("a name server");
-            scene.fleet.outside().run(|| knot.start_again());
-            scene.knot.replace(Some(knot));
+            let mut knot = fixture.knot.take().expect("a name server");
+            fixture.fleet.outside().run(|| knot.start_again());
+            fixture.knot.replace(Some(knot));
         })
     })
     .within(OF_NAMES),

@@ -93,80 +93,80 @@ fn watched_with(extra_config: impl Fn(&Settings) -> String + 'static) -> Builder
     })
 }
 
-fn one_by_one(scene: &Scene<'_>, scenarios: &[Entry]) {
+fn one_by_one(fixture: &Scene<'_>, scenarios: &[Entry]) {
     scenarios
         .iter()
-        .for_each(|scenario| scene.walk(slice::from_ref(scenario)));
+        .for_each(|scenario| fixture.walk(slice::from_ref(scenario)));
 }
 
 #[test]
 #[ignore = "needs root"]
 fn server_and_spec_problems() {
     let fleet = watched().start();
-    let scene = Scene::set(&fleet, servers::spec(&fleet), &servers::ports());
-    scene.walk(servers::CHECKED);
-    scene.walk(servers::CHANGED);
-    scene.walk(servers::LISTED);
+    let fixture = Scene::set(&fleet, servers::spec(&fleet), &servers::ports());
+    fixture.walk(servers::CHECKED);
+    fixture.walk(servers::CHANGED);
+    fixture.walk(servers::LISTED);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn certificate_problems() {
     let fleet = watched().start();
-    let scene = Scene::set(&fleet, shown::spec(&fleet), &[8101]);
-    scene.walk(shown::SHOWN);
+    let fixture = Scene::set(&fleet, shown::spec(&fleet), &[8101]);
+    fixture.walk(shown::SHOWN);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn discovery_problems() {
     let fleet = watched().start();
-    let scene = Scene::set(&fleet, servers::spec(&fleet), &servers::ports());
-    scene.walk(servers::FOUND);
+    let fixture = Scene::set(&fleet, servers::spec(&fleet), &servers::ports());
+    fixture.walk(servers::FOUND);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn agent_config_problems() {
     let fleet = watched().start();
-    let scene = Scene::set(&fleet, fleet.spec("first"), &[]);
-    scene.walk(agents::WRITTEN);
+    let fixture = Scene::set(&fleet, fleet.spec("first"), &[]);
+    fixture.walk(agents::WRITTEN);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn membership_and_connectivity_problems() {
     let fleet = watched().start();
-    let scene = Scene::set(&fleet, fleet.spec("first"), &[]);
-    scene.walk(agents::THERE);
-    one_by_one(&scene, agents::GONE);
+    let fixture = Scene::set(&fleet, fleet.spec("first"), &[]);
+    fixture.walk(agents::THERE);
+    one_by_one(&fixture, agents::GONE);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn host_problems() {
     let fleet = watched().breakable_machines().start();
-    let scene = Scene::set(&fleet, fleet.spec("first"), &[]);
-    scene.walk(machines::BROKEN);
-    one_by_one(&scene, machines::FULL);
-    scene.walk(machines::ADDRESS);
+    let fixture = Scene::set(&fleet, fleet.spec("first"), &[]);
+    fixture.walk(machines::BROKEN);
+    one_by_one(&fixture, machines::FULL);
+    fixture.walk(machines::ADDRESS);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn time_dependent_problems() {
     let fleet = watched().breakable_machines().start();
-    let scene = Scene::set(&fleet, fleet.spec("first"), &[]);
-    scene.walk(machines::DRAINED);
-    scene.walk(machines::MONTHS);
+    let fixture = Scene::set(&fleet, fleet.spec("first"), &[]);
+    fixture.walk(machines::DRAINED);
+    fixture.walk(machines::MONTHS);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn split_fleet_problems() {
     let fleet = watched().nodes(2).start();
-    let scene = Scene::set(&fleet, fleet.spec("first"), &[]);
-    one_by_one(&scene, fleets::HALVES);
+    let fixture = Scene::set(&fleet, fleet.spec("first"), &[]);
+    one_by_one(&fixture, fleets::HALVES);
 }
 
 #[test]
@@ -178,8 +178,8 @@ fn delayed_reload_problems() {
         settings.haproxy = vec!["reload_min_interval = \"1h\"".to_owned()];
     });
     let fleet = fleet.start();
-    let scene = Scene::set(&fleet, fleet.spec("first"), &[]);
-    scene.walk(fleets::BEHIND);
+    let fixture = Scene::set(&fleet, fleet.spec("first"), &[]);
+    fixture.walk(fleets::BEHIND);
 }
 
 #[test]
@@ -188,7 +188,7 @@ fn dns_problems() {
     // Use one node, because a leader that cannot publish would hand over to another.
     let fleet = watched_with(fleets::keys).nodes(1).start();
     let (knot, spec) = fleets::named(&fleet);
-    let scene = Scene::set(&fleet, spec, &[]);
-    scene.knot.replace(Some(knot));
-    one_by_one(&scene, fleets::NAMES);
+    let fixture = Scene::set(&fleet, spec, &[]);
+    fixture.knot.replace(Some(knot));
+    one_by_one(&fixture, fleets::NAMES);
 }

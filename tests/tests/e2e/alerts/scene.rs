@@ -38,7 +38,7 @@ pub(crate) const fn entry(id: &'static str, trigger: Cause) -> Entry {
     Entry {
         id,
         within: SOON,
-        clients: |scene| scene.any_fails(8080),
+        clients: |fixture| fixture.any_fails(8080),
         cause: trigger,
     }
 }
@@ -93,7 +93,7 @@ impl<'f> Scene<'f> {
             .iter()
             .copied()
             .zip(fleet.start_servers(ports.iter().copied()));
-        let scene = Self {
+        let fixture = Self {
             fleet,
             prometheus: Prometheus::start(fleet, Pace::Hurried),
             servers: RefCell::new(servers.collect()),
@@ -103,13 +103,13 @@ impl<'f> Scene<'f> {
             away: Cell::new(None),
             spec,
         };
-        fleet.apply_everywhere(1, &scene.spec);
+        fleet.apply_everywhere(1, &fixture.spec);
         let count = fleet.numbers().len();
-        scene
+        fixture
             .prometheus
             .wait("all agents are scraped", "up == 1", count);
-        scene.is_well();
-        scene
+        fixture.is_well();
+        fixture
     }
 
     /// Triggers all `scenarios` together, then reverts them. Each problem must appear in every channel, fire one alert,

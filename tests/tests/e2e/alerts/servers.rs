@@ -54,111 +54,111 @@ pub(crate) fn spec(fleet: &Fleet) -> String {
 }
 
 pub(crate) const CHECKED: &[Entry] = &[
-    entry("backend-down", |scene| scene.stop_server(8102)).clients(|scene| scene.any_fails(8081)),
-    entry("backend-down-on-some", |scene| block(scene, 8103))
-        .clients(|scene| scene.any_fails(8082)),
-    entry("server-down", |scene| scene.stop_server(8104)).clients(|scene| scene.any_fails(8083)),
-    entry("lb-differs", |scene| block(scene, 8106)).clients(|scene| scene.any_fails(8084)),
+    entry("backend-down", |fixture| fixture.stop_server(8102)).clients(|fixture| fixture.any_fails(8081)),
+    entry("backend-down-on-some", |fixture| block(fixture, 8103))
+        .clients(|fixture| fixture.any_fails(8082)),
+    entry("server-down", |fixture| fixture.stop_server(8104)).clients(|fixture| fixture.any_fails(8083)),
+    entry("lb-differs", |fixture| block(fixture, 8106)).clients(|fixture| fixture.any_fails(8084)),
 ];
 
 pub(crate) const FOUND: &[Entry] = &[
-    entry("source-fails", |scene| {
-        find(scene, "missing", &[8101], List::remove)
+    entry("source-fails", |fixture| {
+        find(fixture, "missing", &[8101], List::remove)
     })
     .within(OF_SOURCES),
-    entry("source-held-back", |scene| {
-        let left = outside(scene, 8101);
-        find(scene, "fewer", &[8101, 8104, 8105, 8106, 8107], |list| {
-            list.write([left]);
+    entry("source-held-back", |fixture| {
+        let remaining = outside(fixture, 8101);
+        find(fixture, "fewer", &[8101, 8104, 8105, 8106, 8107], |list| {
+            list.write([remaining]);
         })
     })
     .within(OF_SOURCES),
-    entry("server-refused", |scene| {
-        let of_agent = (scene.fleet.node(1).address(), hafleet_tests::agent::PORT).into();
-        let both = [outside(scene, 8101), of_agent];
-        find(scene, "refused", &[8101], |list| list.write(both))
+    entry("server-refused", |fixture| {
+        let agent_address = (fixture.fleet.node(1).address(), hafleet_tests::agent::PORT).into();
+        let both = [outside(fixture, 8101), agent_address];
+        find(fixture, "refused", &[8101], |list| list.write(both))
     })
     .within(OF_SOURCES),
-    entry("server-on-loopback", |scene| {
-        let list = List::new(scene.fleet.scratch());
+    entry("server-on-loopback", |fixture| {
+        let list = List::new(fixture.fleet.scratch());
         list.write(["127.0.0.1:8108".parse().expect("an address")]);
-        let said = source("own", &list).replace("}]}", ", loopback: true}]}");
-        drop(scene.add("own", &said));
-        wait_has(scene, "own", 8108);
+        let opt_in = source("own", &list).replace("}]}", ", loopback: true}]}");
+        drop(fixture.add("own", &opt_in));
+        wait_has(fixture, "own", 8108);
         // The user removes `loopback: true` again.
-        scene.add("own", &source("own", &list))
+        fixture.add("own", &source("own", &list))
     })
     .within(OF_SOURCES),
 ];
 
 pub(crate) const CHANGED: &[Entry] = &[
-    entry("old-processes", |scene| {
-        let hold = |round: u8| {
-            let target = (scene.fleet.node(1).address(), HELD);
-            let held = scene.fleet.outside().run(|| TcpStream::connect(target));
+    entry("old-processes", |fixture| {
+        let connect_and_reload = |round: u8| {
+            let target = (fixture.fleet.node(1).address(), HELD);
+            let connection = fixture.fleet.outside().run(|| TcpStream::connect(target));
             let marked =
                 format!("raw: [http-response set-header x-round {round}], default_backend: app}}");
-            let revision = scene.apply(&scene.spec.replace("default_backend: app}", &marked));
-            scene.fleet.wait_applied(&[1], &revision);
-            held
+            let revision = fixture.apply(&fixture.spec.replace("default_backend: app}", &marked));
+            fixture.fleet.wait_applied(&[1], &revision);
+            connection
         };
-        let held: Vec<_> = (0..6).map(hold).collect();
+        let connections: Vec<_> = (0..6).map(connect_and_reload).collect();
         Box::new(|| {
-            drop(held);
-            scene.apply(&scene.spec);
+            drop(connections);
+            fixture.apply(&fixture.spec);
         })
     }),
-    entry("spec-refused", |scene| {
+    entry("spec-refused", |fixture| {
         // One node lacks a certificate that the others have.
-        let certificate = certificate(scene.fleet).pem();
-        let lacking = scene.fleet.follower();
-        let others = scene.fleet.numbers().into_iter();
+        let certificate = certificate(fixture.fleet).pem();
+        let lacking = fixture.fleet.follower();
+        let others = fixture.fleet.numbers().into_iter();
         for number in others.filter(|number| *number != lacking) {
-            let home = &scene.fleet.node(number).settings().home;
+            let home = &fixture.fleet.node(number).settings().home;
             fs::write(home.join("certificates/own.pem"), &certificate).expect("a file");
         }
-        let more = "port: 8080}, {address: node, port: 8099, tls: {certificates: [own.pem]}}";
-        scene.apply(&scene.spec.replace("port: 8080}", more));
-        Box::new(|| drop(scene.apply(&scene.spec)))
+        let binds = "port: 8080}, {address: node, port: 8099, tls: {certificates: [own.pem]}}";
+        fixture.apply(&fixture.spec.replace("port: 8080}", binds));
+        Box::new(|| drop(fixture.apply(&fixture.spec)))
     }),
 ];
 
 /// Problems with deny lists and routing tests. The spec of the first scenario triggers all three.
 pub(crate) const LISTED: &[Entry] = &[
-    entry("blocklist-held-back", |scene| {
-        let scratch = scene.fleet.scratch();
+    entry("blocklist-held-back", |fixture| {
+        let scratch = fixture.fleet.scratch();
         let networks = (0..12).map(|last| format!("192.0.2.{last}\n"));
         let list = scratch.file("denied.txt", &networks.collect::<String>());
         let faulty = scratch.file("faulty.txt", "192.0.2.0/24\nnowhere\n");
-        let denying = format!(
+        let deny_rules = format!(
             "port: 8080}}], access: [{{deny_file: {}}}, {{deny_file: {}}}]",
             list.display(),
             faulty.display()
         );
-        let spec = scene.spec.replace("port: 8080}]", &denying);
+        let spec = fixture.spec.replace("port: 8080}]", &deny_rules);
         let spec = format!("{spec}tests: [{{url: 'http://x.example:8080/', backend: gone}}]\n");
-        let client = scene.client();
+        let client = fixture.client();
         client.apply(&spec, &[]).expect_code(2);
         let written = client.apply(&spec, &["--without-tests"]);
         let revision = hafleet_tests::fleet::written(&written);
-        let all = scene.fleet.numbers();
-        scene.fleet.wait_applied(&all, &revision);
+        let all = fixture.fleet.numbers();
+        fixture.fleet.wait_applied(&all, &revision);
         fs::write(list, "").expect("a file");
-        Box::new(|| drop(scene.apply(&scene.spec)))
+        Box::new(|| drop(fixture.apply(&fixture.spec)))
     }),
     entry("blocklist-lines", |_| Box::new(|| {})),
     entry("route-tests-fail", |_| Box::new(|| {})),
 ];
 
 /// Blocks connections from node 3 to the server on `port`.
-fn block<'s>(scene: &'s Scene<'_>, port: u16) -> Undo<'s> {
+fn block<'s>(fixture: &'s Scene<'_>, port: u16) -> Undo<'s> {
     let rule = format!("OUTPUT -p tcp --dport {port} -j REJECT");
-    scene.on(3, &format!("iptables -A {rule}"));
-    Box::new(move || scene.on(3, &format!("iptables -D {rule}")))
+    fixture.on(3, &format!("iptables -A {rule}"));
+    Box::new(move || fixture.on(3, &format!("iptables -D {rule}")))
 }
 
-fn outside(scene: &Scene<'_>, port: u16) -> SocketAddr {
-    (scene.fleet.outside_address(), port).into()
+fn outside(fixture: &Scene<'_>, port: u16) -> SocketAddr {
+    (fixture.fleet.outside_address(), port).into()
 }
 
 /// Returns the YAML of a backend `name` that discovers its servers from `list`.
@@ -169,9 +169,9 @@ fn source(name: &str, list: &List) -> String {
     )
 }
 
-fn wait_has(scene: &Scene<'_>, backend: &str, port: u16) {
+fn wait_has(fixture: &Scene<'_>, backend: &str, port: u16) {
     wait_for("the server is discovered", PATIENCE, || {
-        let servers = scene.client().run(&["servers", backend]);
+        let servers = fixture.client().run(&["servers", backend]);
         let is_listed = servers.stdout.contains(&format!("s{port}"));
         is_listed.then_some(()).ok_or(servers.to_string())
     });
@@ -179,15 +179,15 @@ fn wait_has(scene: &Scene<'_>, backend: &str, port: u16) {
 
 /// Adds a backend `name` that discovers the servers on `ports` from a file, then applies `change` to that file.
 fn find<'s>(
-    scene: &'s Scene<'_>,
+    fixture: &'s Scene<'_>,
     name: &'static str,
     ports: &[u16],
     change: impl Fn(&List),
 ) -> Undo<'s> {
-    let list = List::new(scene.fleet.scratch());
-    list.write(ports.iter().map(|port| outside(scene, *port)));
-    let undo = scene.add(name, &source(name, &list));
-    wait_has(scene, name, ports[0]);
+    let list = List::new(fixture.fleet.scratch());
+    list.write(ports.iter().map(|port| outside(fixture, *port)));
+    let undo = fixture.add(name, &source(name, &list));
+    wait_has(fixture, name, ports[0]);
     change(&list);
     undo
 }

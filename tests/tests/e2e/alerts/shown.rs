@@ -13,21 +13,21 @@ const ONCE_A_MINUTE: Duration = Duration::from_secs(60);
 const PORT: u16 = 8443;
 
 pub(crate) const SHOWN: &[Entry] = &[
-    entry("certificate-ends", |scene| {
-        let certificate = certificate(scene.fleet);
+    entry("certificate-ends", |fixture| {
+        let certificate = certificate(fixture.fleet);
         put(
-            scene,
+            fixture,
             &certificate,
             &certificate.expired(),
             &["--allow-expired"],
         );
-        Box::new(move || put(scene, &certificate, &certificate.file("cert.pem"), &[]))
+        Box::new(move || put(fixture, &certificate, &certificate.file("cert.pem"), &[]))
     })
     .within(ONCE_A_MINUTE)
-    .clients(|scene| refuse(scene, "www.example.com")),
+    .clients(|fixture| refuse(fixture, "www.example.com")),
     // Clients of the names that the certificate covers are unaffected.
-    entry("certificate-without-name", |scene| {
-        route(scene, "api.example.com")
+    entry("certificate-without-name", |fixture| {
+        route(fixture, "api.example.com")
     })
     .within(ONCE_A_MINUTE)
     .clients(|_| false),
@@ -58,8 +58,8 @@ pub(crate) fn certificate(fleet: &Fleet) -> Certificate {
     Certificate::once(directory, "www.example.com", "ec:prime256v1")
 }
 
-fn put(scene: &Scene<'_>, certificate: &Certificate, file: &str, extra_args: &[&str]) {
-    put_as(&scene.client(), certificate, file, extra_args);
+fn put(fixture: &Scene<'_>, certificate: &Certificate, file: &str, extra_args: &[&str]) {
+    put_as(&fixture.client(), certificate, file, extra_args);
 }
 
 fn put_as(
@@ -74,20 +74,20 @@ fn put_as(
 }
 
 /// Adds a route for `host`.
-fn route<'s>(scene: &'s Scene<'_>, host: &str) -> Undo<'s> {
+fn route<'s>(fixture: &'s Scene<'_>, host: &str) -> Undo<'s> {
     let routes = format!("routes: [{{host: {host}, backend: app}}, ");
-    scene.apply(&scene.spec.replace("routes: [", &routes));
-    Box::new(|| drop(scene.apply(&scene.spec)))
+    fixture.apply(&fixture.spec.replace("routes: [", &routes));
+    Box::new(|| drop(fixture.apply(&fixture.spec)))
 }
 
 /// Returns whether a request to `host` fails for a client that verifies the certificate.
-fn refuse(scene: &Scene<'_>, host: &str) -> bool {
-    let address = scene.fleet.node(1).address();
+fn refuse(fixture: &Scene<'_>, host: &str) -> bool {
+    let address = fixture.fleet.node(1).address();
     let mut curl = Command::new("curl");
     curl.args(["-s", "-o", "/dev/null", "--max-time", "5", "--cacert"]);
-    curl.arg(certificate(scene.fleet).file("chain.pem"));
+    curl.arg(certificate(fixture.fleet).file("chain.pem"));
     curl.arg("--resolve")
         .arg(format!("{host}:{PORT}:{address}"));
     curl.arg(format!("https://{host}:{PORT}/"));
-    scene.fleet.client().finish(curl).code != Some(0)
+    fixture.fleet.client().finish(curl).code != Some(0)
 }
