@@ -2,6 +2,8 @@
 //! removed.
 
 use std::net::SocketAddr;
+use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use hafleet_api::v1;
@@ -236,20 +238,31 @@ fn published_lists_are_normalized_and_cause_no_lockout() {
     assert_served(&fleet, &other_client, &[1]);
 }
 
-/// The first agent is of the version that `HAFLEET_PREVIOUS` names, if there is one: it knows nothing of blocks. Where several could
-/// lead, the first does.
+/// Returns whether the hafleet binary `program` has the `block` command, as release 0.3.0 and later do.
+fn supports_blocks(program: &Path) -> bool {
+    let output = Command::new(program).args(["block", "--help"]).output();
+    output.expect("the binary runs").status.success()
+}
+
+/// Node 1 runs the binary in `HAFLEET_PREVIOUS`, if that is set. The lowest eligible node ID wins an election.
+///
+/// If that binary supports blocks, they work under either leader. Otherwise the other nodes keep enforcing existing
+/// blocks, but no block can be added while node 1 leads.
 #[test]
 #[ignore = "needs root"]
 fn blocks_survive_a_leader_of_the_previous_version() {
     let previous = previous_hafleet();
-    let is_old = previous.is_some();
+    let lacks_blocks = previous
+        .as_deref()
+        .is_some_and(|program| !supports_blocks(program));
     let fleet = Fleet::builder().settings(move |settings| {
         if let Some(previous) = previous.as_ref().filter(|_| settings.id == "n1") {
             settings.program.clone_from(previous);
         }
     });
     let fleet = fleet.start();
-    let (attacker, current_nodes) = (fleet.bystander(1), [2, 3]);
+    let attacker = fleet.bystander(1);
+    let enforcing_nodes: &[usize] = if lacks_blocks { &[2, 3] } else { &[1, 2, 3] };
     // An agent that has just restarted waits before it claims leadership, so another node takes over.
     let force_leader = |should_n1_lead: bool| {
         let mut kills = 0;
@@ -266,23 +279,23 @@ fn blocks_survive_a_leader_of_the_previous_version() {
     force_leader(false);
     fleet.apply_everywhere(2, &fleet.spec("first"));
     let block = |network: &str| fleet.client_of(2).run(&["block", network]);
-    let blocked = block(ATTACKER).expect_code(i32::from(is_old));
+    let blocked = block(ATTACKER).expect_code(i32::from(lacks_blocks));
     let warning = "not on n1: its agent is of an earlier version";
-    assert_eq!(blocked.stderr.contains(warning), is_old, "{blocked}");
-    assert_refused(&fleet, &attacker, &current_nodes);
+    assert_eq!(blocked.stderr.contains(warning), lacks_blocks, "{blocked}");
+    assert_refused(&fleet, &attacker, enforcing_nodes);
 
     force_leader(true);
     fleet.apply_everywhere(2, &fleet.spec("second"));
     for args in [["node", "drain", "n3"], ["node", "undrain", "n3"]] {
         fleet.client().run(&args).expect_code(0);
     }
-    assert_refused(&fleet, &attacker, &current_nodes);
+    assert_refused(&fleet, &attacker, enforcing_nodes);
     let output = block("203.0.113.7");
-    assert_eq!(output.code, Some(if is_old { 3 } else { 0 }), "{output}");
+    assert_eq!(output.code, Some(if lacks_blocks { 3 } else { 0 }), "{output}");
 
     force_leader(false);
     let unblocked = fleet.client_of(2).run(&["unblock", ATTACKER]);
-    unblocked.expect_code(i32::from(is_old));
+    unblocked.expect_code(i32::from(lacks_blocks));
     assert_served(&fleet, &attacker, &fleet.numbers());
     fleet.apply_everywhere(2, &fleet.spec("third"));
 }
