@@ -18,7 +18,7 @@ pub(crate) struct Figure {
     pub(crate) ok: bool,
     /// Details for the last column of the table.
     #[serde(skip)]
-    pub(crate) beside: String,
+    pub(crate) note: String,
 }
 
 impl Figure {
@@ -68,13 +68,13 @@ impl Figure {
             unit,
             must: None,
             ok: true,
-            beside: String::new(),
+            note: String::new(),
         }
     }
 
     pub(crate) fn beside(self, note: impl Into<String>) -> Self {
         Self {
-            beside: note.into(),
+            note: note.into(),
             ..self
         }
     }
@@ -95,7 +95,7 @@ pub(crate) fn table(results: &[Figure]) -> String {
             unit,
             must,
             ok,
-            beside: note,
+            note,
         } = result;
         let verdict = match (must, ok) {
             (None, _) => String::new(),
@@ -165,7 +165,7 @@ mod tests {
     fn table_marks_missed_limits() {
         let results = [
             Figure::under("a", 2.0, "s", 1.0),
-            Figure::exactly("b", 0.0, "of all", 0.0),
+            Figure::exactly("b", 0.0, "requests", 0.0),
         ];
         assert!(!results[0].ok && results[1].ok);
         let text = table(&results);

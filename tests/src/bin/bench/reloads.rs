@@ -52,7 +52,7 @@ pub(crate) fn measure(rounds: u32) -> Vec<Figure> {
     let handover = handover(&fleet);
     let name = format!("failed connections at {RATE}/s, {rounds} reloads per node");
     vec![
-        Figure::exactly(&name, count(outcome.failed()), "of all", 0.0).beside(format!(
+        Figure::exactly(&name, count(outcome.failed()), "requests", 0.0).beside(format!(
             "of {}: {}; {reloads}, {handover}",
             outcome.sent,
             kinds(&outcome)
@@ -60,7 +60,7 @@ pub(crate) fn measure(rounds: u32) -> Vec<Figure> {
         Figure::plain(
             "failed connections without reloads",
             count(control.failed()),
-            "of all",
+            "requests",
         )
         .beside(format!("of {}: {}", control.sent, kinds(&control))),
         Figure::plain(

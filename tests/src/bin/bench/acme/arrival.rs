@@ -31,14 +31,14 @@ pub(crate) fn measure(rounds: u32) -> Vec<Figure> {
         let detail = format!("{} ms with DNS-01", elapsed.as_millis());
         progress("new certificates", round + 1, rounds, &detail);
     }
-    let result = |challenge: &str, times: &[Duration], limit: f64| {
+    let summarize = |challenge: &str, times: &[Duration], limit: f64| {
         let name = format!("apply until all nodes serve a new certificate, {challenge}, p50");
         let note = format!("p99 {:.0} ms", percentile_ms(times, 99));
         Figure::under(&name, percentile_ms(times, 50), "ms", limit).beside(note)
     };
     vec![
-        result("HTTP-01", &http_times, 5_000.0),
-        result("DNS-01", &dns_times, 10_000.0),
+        summarize("HTTP-01", &http_times, 5_000.0),
+        summarize("DNS-01", &dns_times, 10_000.0),
     ]
 }
 

@@ -22,7 +22,7 @@ const LIMIT: Duration = Duration::from_secs(10);
 /// Replaces a certificate `rounds` times.
 pub(crate) fn measure(rounds: u32) -> Vec<Figure> {
     let result = failed(rounds);
-    vec![result.unwrap_or_else(|why| Figure::missing(NAME, "", &why))]
+    vec![result.unwrap_or_else(|reason| Figure::missing(NAME, "", &reason))]
 }
 
 fn failed(rounds: u32) -> Result<Figure, String> {
@@ -54,7 +54,7 @@ fn failed(rounds: u32) -> Result<Figure, String> {
             let note = format!("of {} during {} replacements", succeeded + failures, times.len());
             Ok(Figure::exactly(NAME, f64::from(failures), "", 0.0).beside(note))
         }
-        Answer::Refused { words } => Err(words),
+        Answer::Failed { message } => Err(message),
         other => Err(format!("{succeeded} handshakes, {other:?}")),
     }
 }

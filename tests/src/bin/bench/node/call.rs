@@ -21,7 +21,7 @@ pub(crate) enum Ask {
     /// Applies a spec.
     Apply { spec: String },
     /// Applies a spec, and waits until a request to `address` returns `body`.
-    Served {
+    ApplyAndWait {
         spec: String,
         address: SocketAddr,
         body: String,
@@ -59,7 +59,7 @@ pub(crate) enum Answer {
     /// The certificate replacement time of each round.
     Replaced { times: Vec<Duration> },
     Stopped,
-    Refused { words: String },
+    Failed { message: String },
 }
 
 /// The outcome and timing of a successful apply.
@@ -126,7 +126,7 @@ impl Helper {
                 took: elapsed,
                 served: served.unwrap_or_default(),
             }),
-            Answer::Refused { words } => Err(words),
+            Answer::Failed { message } => Err(message),
             other => Err(format!("unexpected response to an apply: {other:?}")),
         }
     }

@@ -39,7 +39,7 @@ fn replaced(certificates: u32, rounds: u32) -> Result<Vec<std::time::Duration>, 
         rounds,
     }) {
         Answer::Replaced { times } => Ok(times),
-        Answer::Refused { words } => Err(words),
+        Answer::Failed { message } => Err(message),
         other => Err(format!("{other:?}")),
     }
 }

@@ -31,9 +31,9 @@ pub(crate) fn measure() -> Vec<Figure> {
     let name = format!("requests lost while draining and removing a server with {UNDER_WAY} in flight");
     match drained() {
         Ok((lost, note)) => {
-            vec![Figure::exactly(&name, count(lost), "of all", 0.0).beside(note)]
+            vec![Figure::exactly(&name, count(lost), "requests", 0.0).beside(note)]
         }
-        Err(reason) => vec![Figure::missing(&name, "of all", &reason)],
+        Err(reason) => vec![Figure::missing(&name, "requests", &reason)],
     }
 }
 

@@ -46,8 +46,8 @@ pub(crate) fn run() -> ExitCode {
         let line = line.expect("stdin is UTF-8");
         let helper_request: Ask = serde_json::from_str(&line).expect("a valid request");
         let response = runtime.block_on(state.answer(helper_request));
-        let response = response.unwrap_or_else(|error| Answer::Refused {
-            words: words(&*error),
+        let response = response.unwrap_or_else(|error| Answer::Failed {
+            message: words(&*error),
         });
         let mut text = serde_json::to_string(&response).expect("the response is serializable");
         text.push('\n');
@@ -68,7 +68,7 @@ impl State {
                 let rendered = self.rendered(&spec)?;
                 self.apply(&rendered).await
             }
-            Ask::Served {
+            Ask::ApplyAndWait {
                 spec,
                 address,
                 body,

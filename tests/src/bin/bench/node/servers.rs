@@ -88,7 +88,7 @@ fn add(helper: &mut Helper, before: &str, after: &str) -> Result<Applied, String
     helper.apply(&Ask::Apply {
         spec: thousand(before, false),
     })?;
-    helper.apply(&Ask::Served {
+    helper.apply(&Ask::ApplyAndWait {
         spec: thousand(after, true),
         address: (Ipv4Addr::LOCALHOST, TRAFFIC_PORT).into(),
         body: NEW.to_owned(),

@@ -73,7 +73,7 @@ impl Site {
         let mut helper = Helper::start(&self.node);
         match helper.ask(&Ask::Open { home: self.home() }) {
             Answer::Opened => Ok(helper),
-            Answer::Refused { words } => Err(words),
+            Answer::Failed { message } => Err(message),
             other => Err(format!("unexpected response to an open request: {other:?}")),
         }
     }

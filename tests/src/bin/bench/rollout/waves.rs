@@ -34,7 +34,7 @@ pub(super) fn measure(fleet: &Fleet) -> Vec<Figure> {
         .numbers()
         .into_iter()
         .map(|number| markers.first_run(number, "after"));
-    let last_node_secs = first_runs.map(|first_runs| first_runs.map_or(f64::INFINITY, |(first, _)| (first - start).as_secs_f64()));
+    let last_node_secs = first_runs.map(|run| run.map_or(f64::INFINITY, |(first, _)| (first - start).as_secs_f64()));
     let last_node_secs = last_node_secs.fold(0.0, f64::max);
     // Remove the rollout rules, so that later benchmarks apply to all nodes directly.
     let direct_apply = fleet

@@ -126,7 +126,7 @@ fn return_and_go(fleet: &Fleet, api: &mut Caller, rounds: u32) -> Figure {
     let growth_percent = (memory() / before - 1.0) * 100.0;
     let outcome = load.stop();
     let name = format!("{rounds} services added and removed: failed requests");
-    let result = Figure::exactly(&name, count(outcome.failed()), "of all", 0.0);
+    let result = Figure::exactly(&name, count(outcome.failed()), "requests", 0.0);
     Figure {
         ok: result.ok && reloads.number() == 0 && growth_percent < 5.0,
         ..result.beside(format!(
