@@ -1,4 +1,4 @@
-// A backend of Etsy's statsd that writes what it has at each flush as a line of JSON.
+// A backend for Etsy's statsd that prints the counters and gauges as one line of JSON at each flush.
 exports.init = (startedAt, config, events) => {
   events.on('flush', (time, { counters, gauges }) => {
     console.log(JSON.stringify({ counters, gauges }));

@@ -1,5 +1,7 @@
-"""Takes traces by OTLP over gRPC at the address in the first argument, and writes each message to the file in the second: a line
-of hexadecimal digits."""
+"""An OTLP/gRPC trace receiver that appends each message to a file as one line of hexadecimal digits.
+
+usage: otlp_receiver.py ADDRESS FILE
+"""
 
 import concurrent.futures
 import sys
@@ -26,6 +28,6 @@ class Receiver(grpc.GenericRpcHandler):
 
 server = grpc.server(concurrent.futures.ThreadPoolExecutor(2), handlers=[Receiver(sys.argv[2])])
 if not server.add_insecure_port(sys.argv[1]):
-    sys.exit("the port is taken")
+    sys.exit("the port is already in use")
 server.start()
 server.wait_for_termination()

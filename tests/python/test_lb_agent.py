@@ -1,7 +1,7 @@
-"""Calls an agent's listener as lb-agent's README called lb-agent: with requests, on loopback, without any key.
+"""Tests the lb-agent-compatible listener as lb-agent's README uses it: with `requests`, over loopback, without authentication.
 
-The environment says what the load balancer is to listen on and where servers are: PORT, and SERVERS (HOST:PORT,
-separated by commas). The fleet begins without any spec.
+Environment: PORT (the load balancer's port) and SERVERS (comma-separated HOST:PORT). The fleet starts without a spec, and the
+tests depend on running in the order of their numbers.
 """
 
 import os
@@ -11,7 +11,7 @@ import unittest
 import requests
 
 URL = "http://127.0.0.1:6666"
-LIMIT = 40
+TIMEOUT = 40
 
 HAPROXY_TEMPLATE = """\
 global
@@ -63,54 +63,54 @@ HAPROXY_TEMPLATE = "\n".join(
 
 class LbAgent(unittest.TestCase):
     def states(self, path="/getBackends", **arguments):
-        resp = requests.post(URL + path, timeout=LIMIT, **arguments)
+        resp = requests.post(URL + path, timeout=TIMEOUT, **arguments)
         self.assertEqual(resp.status_code, 200, resp.text)
-        answer = resp.json()
-        self.assertIs(answer["success"], True)
-        for server in answer["message"]:
+        body = resp.json()
+        self.assertIs(body["success"], True)
+        for server in body["message"]:
             self.assertEqual(sorted(server), ["description", "instance_id", "state"])
-        return {server["instance_id"]: server["state"] for server in answer["message"]}
+        return {server["instance_id"]: server["state"] for server in body["message"]}
 
     def wait_states(self, expected, path="/getBackends"):
-        deadline = time.monotonic() + LIMIT
+        deadline = time.monotonic() + TIMEOUT
         while self.states(path) != expected:
             self.assertLess(time.monotonic(), deadline, self.states(path))
             time.sleep(0.1)
 
-    def test_1_nothing_runs_yet(self):
-        resp = requests.post(URL + "/getBackends", timeout=LIMIT)
+    def test_1_get_backends_fails_without_a_spec(self):
+        resp = requests.post(URL + "/getBackends", timeout=TIMEOUT)
         self.assertEqual(resp.status_code, 503)
         self.assertIs(resp.json()["success"], False)
 
-    def test_2_a_configuration_that_haproxy_refuses(self):
-        resp = requests.post(URL + "/reloadHaproxy", data="global\n    nonsense 5\n", timeout=LIMIT)
+    def test_2_invalid_configuration_is_rejected(self):
+        resp = requests.post(URL + "/reloadHaproxy", data="global\n    nonsense 5\n", timeout=TIMEOUT)
         self.assertEqual(resp.status_code, 400)
         self.assertIs(resp.json()["success"], False)
         self.assertIn("line 2: unknown keyword 'nonsense'", resp.json()["error"])
-        resp = requests.post(URL + "/reloadHaproxy", timeout=LIMIT)
+        resp = requests.post(URL + "/reloadHaproxy", timeout=TIMEOUT)
         self.assertEqual(resp.status_code, 400)
         self.assertIn("empty", resp.json()["error"])
 
-    def test_3_a_configuration_is_taken(self):
+    def test_3_valid_configuration_is_applied(self):
         for _ in range(2):
-            resp = requests.post(URL + "/reloadHaproxy", data=HAPROXY_TEMPLATE, timeout=LIMIT)
+            resp = requests.post(URL + "/reloadHaproxy", data=HAPROXY_TEMPLATE, timeout=TIMEOUT)
             self.assertEqual(resp.json(), {"success": True, "message": "Haproxy up to date"})
             self.assertEqual(resp.status_code, 200)
 
-    def test_4_in_pieces(self):
-        pieces = (line.encode() + b"\n" for line in HAPROXY_TEMPLATE.split("\n")[:-1])
-        resp = requests.post(URL + "/reload", data=pieces, timeout=LIMIT)
+    def test_4_chunked_body_is_accepted(self):
+        chunks = (line.encode() + b"\n" for line in HAPROXY_TEMPLATE.split("\n")[:-1])
+        resp = requests.post(URL + "/reload", data=chunks, timeout=TIMEOUT)
         self.assertEqual(resp.json(), {"success": True, "message": "Haproxy up to date"})
 
-    def test_5_the_states_of_the_servers(self):
+    def test_5_get_backends_reports_server_states(self):
         expected = {"node1": "UP", "node2": "UP", "node9": "DOWN"}
         self.wait_states(expected)
         self.wait_states(expected, "/getBackends?scope=fleet")
-        # So the README has it: what is sent to /getBackends is not looked at.
+        # As in lb-agent's README, /getBackends ignores the request body.
         self.assertEqual(self.states(data=HAPROXY_TEMPLATE), expected)
         with requests.Session() as session:
             for _ in range(3):
-                self.assertEqual(session.get(URL + "/getBackends", timeout=LIMIT).status_code, 200)
+                self.assertEqual(session.get(URL + "/getBackends", timeout=TIMEOUT).status_code, 200)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-// What controllers do to a Classic Load Balancer by AWS's SDK for Go, against an agent. Argument: the agent's URL.
+// Tests the ELB-compatible API with the AWS SDK for Go, using the calls that controllers make. The argument is the agent's URL.
 package main
 
 import (
@@ -13,9 +13,9 @@ import (
 	"github.com/aws/aws-sdk-go-v2/service/elasticloadbalancing/types"
 )
 
-func expect(what string, err error) {
+func expect(step string, err error) {
 	if err != nil {
-		log.Fatalf("%s: %v", what, err)
+		log.Fatalf("%s: %v", step, err)
 	}
 }
 
@@ -37,7 +37,7 @@ func main() {
 	_, err := client.DescribeLoadBalancers(ctx, describe)
 	var missing *types.AccessPointNotFoundException
 	if !errors.As(err, &missing) {
-		log.Fatalf("a load balancer that there is not: %v", err)
+		log.Fatalf("expected a not-found error for a missing load balancer, got: %v", err)
 	}
 
 	listeners := []types.Listener{{
@@ -50,14 +50,14 @@ func main() {
 	_, err = client.CreateLoadBalancerListeners(ctx, &elb.CreateLoadBalancerListenersInput{
 		LoadBalancerName: name, Listeners: listeners,
 	})
-	expect("the same listeners again", err)
+	expect("repeat create listeners", err)
 	check := types.HealthCheck{
 		Target: aws.String("HTTP:9000/healthz"), Interval: aws.Int32(5), Timeout: aws.Int32(2),
 		HealthyThreshold: aws.Int32(2), UnhealthyThreshold: aws.Int32(2),
 	}
 	_, err = client.ConfigureHealthCheck(ctx, &elb.ConfigureHealthCheckInput{LoadBalancerName: name, HealthCheck: &check})
 	expect("health check", err)
-	// Without a timeout: the one that is there stays.
+	// Omitting the timeout keeps its current value.
 	_, err = client.ModifyLoadBalancerAttributes(ctx, &elb.ModifyLoadBalancerAttributesInput{
 		LoadBalancerName:       name,
 		LoadBalancerAttributes: &types.LoadBalancerAttributes{ConnectionDraining: &types.ConnectionDraining{Enabled: false}},
@@ -69,18 +69,18 @@ func main() {
 	})
 	expect("register", err)
 	health := &elb.DescribeInstanceHealthInput{LoadBalancerName: name, Instances: instances}
-	serving := elb.NewInstanceInServiceWaiter(client, func(options *elb.InstanceInServiceWaiterOptions) {
+	inService := elb.NewInstanceInServiceWaiter(client, func(options *elb.InstanceInServiceWaiterOptions) {
 		options.MinDelay, options.MaxDelay = time.Second, time.Second
 	})
-	expect("in service", serving.Wait(ctx, health, time.Minute))
+	expect("in service", inService.Wait(ctx, health, time.Minute))
 
-	told, err := client.DescribeLoadBalancers(ctx, describe)
+	described, err := client.DescribeLoadBalancers(ctx, describe)
 	expect("describe", err)
-	balancer := told.LoadBalancerDescriptions[0]
+	balancer := described.LoadBalancerDescriptions[0]
 	if *balancer.DNSName != *created.DNSName || *balancer.HealthCheck.Target != *check.Target || balancer.VPCId != nil ||
 		balancer.CanonicalHostedZoneNameID == nil || balancer.SourceSecurityGroup == nil ||
 		balancer.ListenerDescriptions[0].Listener.SSLCertificateId != nil {
-		log.Fatalf("what is told differs from what was asked for: %+v", balancer)
+		log.Fatalf("the description differs from the requested settings: %+v", balancer)
 	}
 	_, err = client.SetLoadBalancerPoliciesOfListener(ctx, &elb.SetLoadBalancerPoliciesOfListenerInput{
 		LoadBalancerName: name, LoadBalancerPort: 8089, PolicyNames: []string{},
@@ -91,13 +91,13 @@ func main() {
 		LoadBalancerName: name, Instances: instances,
 	})
 	expect("deregister", err)
-	gone := elb.NewInstanceDeregisteredWaiter(client, func(options *elb.InstanceDeregisteredWaiterOptions) {
+	deregistered := elb.NewInstanceDeregisteredWaiter(client, func(options *elb.InstanceDeregisteredWaiterOptions) {
 		options.MinDelay, options.MaxDelay = time.Second, time.Second
 	})
-	expect("deregistered", gone.Wait(ctx, health, time.Minute))
+	expect("deregistered", deregistered.Wait(ctx, health, time.Minute))
 	for range 2 {
 		_, err = client.DeleteLoadBalancer(ctx, &elb.DeleteLoadBalancerInput{LoadBalancerName: name})
 		expect("delete", err)
 	}
-	log.Print("a load balancer came, served and went")
+	log.Print("created, used and deleted a load balancer")
 }

@@ -1,4 +1,4 @@
-# What people have Ansible do to a Classic Load Balancer, against an agent. A second run changes nothing.
+# Tests the ELB-compatible API with Ansible's Classic Load Balancer module, including idempotence.
 - hosts: localhost
   connection: local
   gather_facts: false
@@ -7,7 +7,7 @@
       name: by-ansible
       endpoint_url: "{{ lookup('env', 'ELB_URL') }}"
       region: eu-west-1
-      wait: false # it would wait for network interfaces in EC2
+      wait: false # the module would wait for network interfaces in EC2
     balancer: &balancer
       <<: *agent
       state: present
@@ -22,22 +22,22 @@
       purge_instance_ids: true
       tags: {team: web}
   tasks:
-    - name: There is a load balancer
-      amazon.aws.elb_classic_lb: &wanted
+    - name: Create a load balancer
+      amazon.aws.elb_classic_lb: &desired
         <<: *balancer
         zones: [eu-west-1a, eu-west-1b]
-    - name: It is the same a second time
-      amazon.aws.elb_classic_lb: *wanted
-      register: again
-      failed_when: again is changed
-    - name: A zone is taken out
+    - name: Check that a second run changes nothing
+      amazon.aws.elb_classic_lb: *desired
+      register: second_run
+      failed_when: second_run is changed
+    - name: Remove a zone
       amazon.aws.elb_classic_lb:
         <<: *balancer
         zones: [eu-west-1a]
         purge_zones: true
-      register: less
-      failed_when: less is not changed or less.elb.zones != ['eu-west-1a']
-    - name: It is gone
+      register: zone_removal
+      failed_when: zone_removal is not changed or zone_removal.elb.zones != ['eu-west-1a']
+    - name: Delete the load balancer
       amazon.aws.elb_classic_lb:
         <<: *agent
         state: absent
