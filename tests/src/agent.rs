@@ -80,8 +80,8 @@ impl Settings {
             self.haproxy.join("\n"),
             self.parts.join("\n"),
         );
-        fs::create_dir_all(home.join("certificates")).expect("a directory for certificates");
-        fs::write(self.file(), text).expect("the agent's file");
+        fs::create_dir_all(home.join("certificates")).expect("certificate directory should be created");
+        fs::write(self.file(), text).expect("agent.toml should be writable");
     }
 
     /// Where its store is, and all else that it must not forget.
@@ -124,11 +124,11 @@ impl Agent {
             .create(true)
             .append(true)
             .open(settings.log())
-            .expect("the agent's log");
+            .expect("agent log should be writable");
         let mut command = settings.command();
         command
             .stdin(Stdio::null())
-            .stdout(log.try_clone().expect("a second handle of the log"))
+            .stdout(log.try_clone().expect("log handle should be clonable"))
             .stderr(log);
         Self {
             child: namespace.spawn(&mut command),
@@ -147,7 +147,7 @@ impl Agent {
 
     /// Whether it has ended by itself, and how.
     pub fn ended(&mut self) -> Option<ExitStatus> {
-        self.child.try_wait().expect("a child can be waited for")
+        self.child.try_wait().expect("waiting for the child should succeed")
     }
 
     /// `kill -9`.
@@ -160,16 +160,16 @@ impl Agent {
     pub fn terminate(&mut self) -> ExitStatus {
         self.process().signal(Signal::TERM);
         wait_for(
-            "an agent leaves when it is asked",
+            "the agent exits after SIGTERM",
             Duration::from_secs(20),
-            || self.ended().ok_or("it runs on"),
+            || self.ended().ok_or("still running"),
         )
     }
 
     /// Stops it where it is.
     pub fn stop(&self) {
         self.process().signal(Signal::STOP);
-        wait_until("a process stops", Duration::from_secs(5), || {
+        wait_until("the process stops", Duration::from_secs(5), || {
             is_stopped(self.child.id())
         });
     }

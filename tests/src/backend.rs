@@ -44,15 +44,15 @@ impl Backend {
         delay: Duration,
     ) -> Self {
         let listener = namespace.run(|| std::net::TcpListener::bind(address));
-        let listener = listener.unwrap_or_else(|error| panic!("a server on {address}: {error}"));
+        let listener = listener.unwrap_or_else(|error| panic!("cannot listen on {address}: {error}"));
         listener
             .set_nonblocking(true)
-            .expect("a listener that does not block");
+            .expect("listener should support non-blocking mode");
         let (stop, stopped) = oneshot::channel();
         let thread = namespace.thread(move || {
             runtime().block_on(async {
                 let listener =
-                    TcpListener::from_std(listener).expect("a listener of this thread's runtime");
+                    TcpListener::from_std(listener).expect("listener should register with the runtime");
                 tokio::select! {
                     () = serve(listener, answer.into_bytes().into(), delay) => {}
                     _ = stopped => {}

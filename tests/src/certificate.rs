@@ -21,7 +21,7 @@ impl Certificate {
             let option = match kind.split_once(':') {
                 Some(("rsa", bits)) => ["RSA".to_owned(), format!("rsa_keygen_bits:{bits}")],
                 Some(("ec", curve)) => ["EC".to_owned(), format!("ec_paramgen_curve:{curve}")],
-                _ => panic!("{kind:?} is no kind of key"),
+                _ => panic!("unknown key type {kind:?}"),
             };
             let [algorithm, option] = &option;
             let words = [
@@ -94,13 +94,13 @@ impl Certificate {
     pub fn file(&self, name: &str) -> String {
         let path = self.directory.join(name);
         path.to_str()
-            .expect("a path of plain characters")
+            .expect("path should be UTF-8")
             .to_owned()
     }
 
     /// All of it as HAProxy reads it.
     pub fn pem(&self) -> String {
-        let read = |name: &str| std::fs::read_to_string(self.file(name)).expect("a file of ours");
+        let read = |name: &str| std::fs::read_to_string(self.file(name)).expect("PEM file should be readable");
         ["cert.pem", "chain.pem", "key.pem"].map(read).concat()
     }
 }
@@ -147,7 +147,7 @@ fn openssl(directory: &Path, words: &[&str]) {
         .current_dir(directory)
         .stdin(Stdio::null())
         .output()
-        .expect("openssl is installed");
+        .expect("openssl should be installed");
     let complaint = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "openssl {words:?}: {complaint}");
 }

@@ -76,8 +76,8 @@ impl Client<'_> {
         );
         command.stdin(Stdio::null());
         command
-            .stdout(File::create(&out).expect("a file"))
-            .stderr(File::create(&err).expect("a file"));
+            .stdout(File::create(&out).expect("file should be writable"))
+            .stderr(File::create(&err).expect("file should be writable"));
         let begun = Instant::now();
         let mut child = match self.namespace {
             Some(namespace) => namespace.spawn(&mut command),
@@ -86,11 +86,11 @@ impl Client<'_> {
                 .unwrap_or_else(|error| panic!("{command:?}: {error}")),
         };
         let status = loop {
-            match child.try_wait().expect("a child can be waited for") {
+            match child.try_wait().expect("waiting for the child should succeed") {
                 Some(status) => break status,
                 None if begun.elapsed() > limit => {
                     let _ = child.kill();
-                    break child.wait().expect("a killed child can be waited for");
+                    break child.wait().expect("waiting for the killed child should succeed");
                 }
                 None => pause(),
             }
@@ -127,7 +127,7 @@ impl Client<'_> {
     /// `apply` of the text `spec` with further `arguments`, with JSON as output.
     pub fn apply(&self, spec: &str, arguments: &[&str]) -> Finished {
         let file = self.scratch.file("spec.yaml", spec);
-        let path = file.to_str().expect("a path of plain characters");
+        let path = file.to_str().expect("path should be UTF-8");
         self.run(&[&["apply", path, "--output", "json"][..], arguments].concat())
     }
 }
@@ -152,7 +152,7 @@ async fn status(
         match timeout(STATUS_LIMIT, asked).await {
             Ok(Ok(status)) => return Ok(status),
             Ok(Err(error)) => failures += &format!("{endpoint}: {error}\n"),
-            Err(_) => failures += &format!("{endpoint}: no answer within {STATUS_LIMIT:?}\n"),
+            Err(_) => failures += &format!("{endpoint}: no response within {STATUS_LIMIT:?}\n"),
         }
     }
     Err(failures)
@@ -193,7 +193,7 @@ impl Finished {
         for word in words {
             assert!(
                 self.stderr.contains(word),
-                "{word:?} is not among the complaints of {self}"
+                "{word:?} is not in the stderr of {self}"
             );
         }
         self
@@ -229,7 +229,7 @@ impl fmt::Display for Finished {
         } = self;
         write!(
             f,
-            "{command}\nended with {code:?} after {took:?}\n--- stdout\n{stdout}\n--- stderr\n{stderr}"
+            "{command}\nexited with {code:?} after {took:?}\n--- stdout\n{stdout}\n--- stderr\n{stderr}"
         )
     }
 }

@@ -34,7 +34,7 @@ pub fn showing(file: &Path, seconds: i64) -> BTreeMap<String, String> {
 /// The environment of a process with such a clock, which knows the file by the name `file`.
 pub fn following(file: &Path) -> BTreeMap<String, String> {
     let library = LIBRARIES.iter().find(|path| Path::new(path).exists());
-    let library = library.expect("libfaketime is installed; `make test-deps` installs it");
+    let library = library.expect("libfaketime should be installed; run `make test-deps`");
     let told = [
         ("LD_PRELOAD", (*library).to_owned()),
         ("FAKETIME_TIMESTAMP_FILE", file.display().to_string()),
@@ -53,8 +53,8 @@ pub fn set(settings: &Settings, seconds: i64) {
 pub fn write(file: &Path, seconds: i64) {
     let new = file.with_extension("new");
     // Whoever reads it meanwhile sees the old or the new one.
-    fs::write(&new, format!("{seconds:+}\n")).expect("a clock's file");
-    fs::rename(&new, file).expect("a clock's file");
+    fs::write(&new, format!("{seconds:+}\n")).expect("clock offset file should be writable");
+    fs::rename(&new, file).expect("clock offset file should be writable");
 }
 
 fn file(settings: &Settings) -> PathBuf {

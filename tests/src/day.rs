@@ -80,7 +80,7 @@ impl Day {
              maxconn: {}\n  timeouts: {{client: {}s}}\n  routes:\n",
             self.limit, self.timeout
         );
-        let mut line = |line: String| writeln!(text, "{line}").expect("text takes text");
+        let mut line = |line: String| writeln!(text, "{line}").expect("writing to a String cannot fail");
         for Service { name, paths, .. } in &self.services {
             let route = format!("host: {name}.example.com, backend: {name}");
             for path in paths {

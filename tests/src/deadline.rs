@@ -20,7 +20,7 @@ pub fn wait_for<T, E: Display>(
         match probe() {
             Ok(value) => return value,
             Err(reason) if begun.elapsed() >= limit => {
-                panic!("{what}: not within {limit:?}: {reason}")
+                panic!("{what}: timed out after {limit:?}: {reason}")
             }
             // What takes long is looked at less often.
             Err(_) => sleep((begun.elapsed() / 20).clamp(POLL, 10 * POLL)),
@@ -37,7 +37,7 @@ pub fn wait_until(what: &str, limit: Duration, mut condition: impl FnMut() -> bo
         if condition() {
             Ok(())
         } else {
-            Err("it never held")
+            Err("the condition was never true")
         }
     });
 }

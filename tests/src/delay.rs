@@ -102,10 +102,10 @@ fn new_name() -> String {
 
 fn device(namespace: &Namespace, called: &str) -> Arc<SyncDevice> {
     let device = namespace.run(|| DeviceBuilder::new().name(called).mtu(MTU).build_sync());
-    let device = device.unwrap_or_else(|error| panic!("a tun device: {error}"));
+    let device = device.unwrap_or_else(|error| panic!("cannot create a TUN device: {error}"));
     device
         .set_nonblocking(true)
-        .expect("a device that does not block");
+        .expect("device should support non-blocking mode");
     let name = namespace.name();
     ip(&["-n", name, "link", "set", called, "txqueuelen", QUEUE, "up"]);
     Arc::new(device)
@@ -146,7 +146,7 @@ fn wait(device: &SyncDevice, due: Option<Instant>) {
     let left = due.map_or(LOOK, |due| {
         due.saturating_duration_since(Instant::now()).min(LOOK)
     });
-    let left = Timespec::try_from(left).expect("a short time");
+    let left = Timespec::try_from(left).expect("timeout should fit in a timespec");
     let mut waited = [PollFd::from_borrowed_fd(device.as_fd(), PollFlags::IN)];
     // A signal ends the wait early, which does no harm.
     let _ = poll(&mut waited, Some(&left));

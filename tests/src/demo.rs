@@ -58,7 +58,7 @@ impl Demo {
     ) -> Self {
         let namespace = Namespace::new("demo");
         let (said, dir) = (scratch.new_path("said"), scratch.directory("demo"));
-        let file = fs::File::create(&said).expect("a file");
+        let file = fs::File::create(&said).expect("file should be writable");
         for (name, directory) in TEMPTATIONS {
             command.env(name, scratch.directory(directory));
         }
@@ -66,7 +66,7 @@ impl Demo {
             .current_dir(scratch.directory("here"))
             .stdin(Stdio::null());
         command
-            .stdout(file.try_clone().expect("a second handle"))
+            .stdout(file.try_clone().expect("file handle should be clonable"))
             .stderr(file);
         adjust(&mut command);
         let child = namespace.spawn(&mut command);
@@ -135,16 +135,16 @@ impl Demo {
     /// Ctrl-C.
     pub fn interrupt(&self) {
         Process::find(self.process())
-            .expect("the demo runs")
+            .expect("demo should be running")
             .signal(Signal::INT);
     }
 
     /// Waits for its end, and that it was a good one.
     pub fn end(&mut self) {
-        let status = wait_for("the demo ends", LIMIT, || {
+        let status = wait_for("the demo exits", LIMIT, || {
             self.child
                 .try_wait()
-                .expect("a child can be waited for")
+                .expect("waiting for the child should succeed")
                 .ok_or_else(|| self.said())
         });
         assert!(status.success(), "{status}: {}", self.said());
@@ -162,7 +162,7 @@ impl Demo {
         );
         for directory in ["home", "tmp", "run", "here"] {
             let path = self.scratch.directory(directory);
-            let found: Vec<_> = fs::read_dir(path).expect("a directory").flatten().collect();
+            let found: Vec<_> = fs::read_dir(path).expect("directory should be accessible").flatten().collect();
             assert!(found.is_empty(), "{found:?}");
         }
     }

@@ -22,7 +22,7 @@ pub struct Disk {
 impl Disk {
     /// A disk of so many MiB over `directory`.
     pub fn mount(directory: &Path, mebibytes: u32) -> Self {
-        fs::create_dir_all(directory).expect("a directory to mount on");
+        fs::create_dir_all(directory).expect("mount point should be created");
         let size = format!("size={mebibytes}m,mode=0750");
         run("mount", &["-t", "tmpfs", "-o", &size, "tmpfs"], directory);
         Self {
@@ -43,7 +43,7 @@ pub fn can_mount_files() -> bool {
     } else {
         let said = String::from_utf8_lossy(&output.stderr);
         eprintln!(
-            "left out: no loop device can be mounted here: {}",
+            "skipped: this host cannot mount loop devices: {}",
             said.trim()
         );
     }
@@ -54,7 +54,7 @@ impl Disk {
     /// A disk of so many MiB over `directory` with a file system that takes itself to be read-only once it has failed. It
     /// is in a file beside the directory.
     pub fn mount_breakable(directory: &Path, mebibytes: u32) -> Self {
-        fs::create_dir_all(directory).expect("a directory to mount on");
+        fs::create_dir_all(directory).expect("mount point should be created");
         make_file_system(directory, mebibytes);
         let output = mount_file(directory);
         assert!(output.status.success(), "{output:?}");
@@ -75,8 +75,8 @@ pub fn break_down(directory: &Path) {
 pub fn repair(directory: &Path) {
     unmount(directory);
     let (image, copy) = (image(directory), directory.with_extension("copy"));
-    fs::copy(&image, &copy).expect("a copy of a disk");
-    fs::rename(&copy, &image).expect("a copy of a disk");
+    fs::copy(&image, &copy).expect("disk image should be copied");
+    fs::rename(&copy, &image).expect("disk image should be copied");
     let output = mount_file(directory);
     assert!(output.status.success(), "{output:?}");
 }
@@ -87,9 +87,9 @@ fn image(directory: &Path) -> PathBuf {
 
 fn make_file_system(directory: &Path, mebibytes: u32) {
     let image = image(directory);
-    let file = File::create(&image).expect("a file for a disk");
+    let file = File::create(&image).expect("disk image should be writable");
     file.set_len(u64::from(mebibytes) << 20)
-        .expect("a file for a disk");
+        .expect("disk image should be writable");
     run("mkfs.ext4", &["-q", "-F"], &image);
 }
 
@@ -97,7 +97,7 @@ fn mount_file(directory: &Path) -> Output {
     let mut command = Command::new("mount");
     command.args(["-t", "ext4", "-o", "loop,errors=remount-ro"]);
     let output = command.arg(image(directory)).arg(directory).output();
-    output.expect("mount starts")
+    output.expect("command should start")
 }
 
 impl Drop for Disk {
@@ -108,7 +108,7 @@ impl Drop for Disk {
 
 /// Takes all that is free on the disk of `directory`, and returns how many bytes that was.
 pub fn fill(directory: &Path) -> u64 {
-    let mut filler = File::create(directory.join(FILLER)).expect("a file on a disk");
+    let mut filler = File::create(directory.join(FILLER)).expect("filler file should be created");
     let mut taken = 0;
     let mut block = vec![b'x'; 64 * 1024];
     while !block.is_empty() {
@@ -123,13 +123,13 @@ pub fn fill(directory: &Path) -> u64 {
 
 /// Undoes [`fill`].
 pub fn empty(directory: &Path) {
-    fs::remove_file(directory.join(FILLER)).expect("what filled a disk can be removed");
+    fs::remove_file(directory.join(FILLER)).expect("filler file should be removable");
 }
 
 /// Nothing can be created, changed or removed in `directory` from now on. Files that are open for writing stay so: the
 /// kernel refuses to take that away.
 pub fn forbid_writing(directory: &Path) {
-    let path = directory.to_str().expect("a path of plain characters");
+    let path = directory.to_str().expect("path should be UTF-8");
     run("mount", &["--bind", path], directory);
     run("mount", &["-o", "remount,bind,ro"], directory);
 }
@@ -162,7 +162,7 @@ fn run(program: &str, arguments: &[&str], directory: &Path) {
         .args(arguments)
         .arg(directory)
         .output()
-        .expect("mount starts");
+        .expect("command should start");
     assert!(
         output.status.success(),
         "{command:?}: {}",

@@ -82,7 +82,7 @@ impl Docker {
         let mut words = vec!["run", "--detach", "--name", name];
         words.extend(labels);
         words.extend(["server", name]);
-        self.done(&words).expect("a container starts");
+        self.done(&words).expect("container should start");
     }
 
     /// Kills a container and removes it.
@@ -91,7 +91,7 @@ impl Docker {
     /// When there is none.
     pub fn remove(&self, name: &str) {
         let removed = self.done(&["rm", "--force", name]);
-        removed.expect("a container is removed");
+        removed.expect("container should be removed");
     }
 
     /// When the container `name` was started, by the engine's own event.
@@ -100,7 +100,7 @@ impl Docker {
     /// When it was not in the last minutes.
     pub fn started_at(&self, name: &str) -> SystemTime {
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
-        let now = now.expect("a clock that is after 1970").as_secs_f64();
+        let now = now.expect("clock should be after 1970").as_secs_f64();
         let (since, until) = (format!("{:.6}", now - 300.0), format!("{now:.6}"));
         let container = format!("container={name}");
         let events = self.done(&[
@@ -116,8 +116,8 @@ impl Docker {
             "--format",
             "{{.TimeNano}}",
         ]);
-        let events = events.expect("an engine tells its events");
-        let time = events.trim().parse().expect("a container starts once");
+        let events = events.expect("docker events should succeed");
+        let time = events.trim().parse().expect("container should have exactly one start event");
         UNIX_EPOCH + Duration::from_nanos(time)
     }
 
@@ -144,14 +144,14 @@ impl Docker {
             .stderr(log);
         let mut daemon = namespace.spawn(&mut command);
         let limit = Duration::from_secs(40);
-        wait_for("an engine answers, or ends", limit, || {
+        wait_for("dockerd responds or exits", limit, || {
             if self.docker(&["version"]).status.success() {
                 return Ok(Ok(()));
             }
             let ended = daemon.try_wait().map_err(|error| error.to_string())?;
             let log = fs::read_to_string(self.path("log")).unwrap_or_default();
             let last: Vec<_> = log.lines().rev().take(3).collect();
-            let reason = format!("dockerd does not start: {}", last.join("; "));
+            let reason = format!("dockerd failed to start: {}", last.join("; "));
             match ended {
                 Some(_) => Ok(Err(reason)),
                 None => Err(reason),
@@ -218,7 +218,7 @@ impl Drop for Docker {
 fn space(namespace: &Namespace) -> Result<(Child, u32), String> {
     for program in ["dockerd", "docker", "nsenter", "unshare", "cc"] {
         let mut which = Command::new("which");
-        output(which.arg(program)).map_err(|_| format!("there is no program {program}"))?;
+        output(which.arg(program)).map_err(|_| format!("{program} is not installed"))?;
     }
     let mut unshare = Command::new("unshare");
     unshare
@@ -233,7 +233,7 @@ fn space(namespace: &Namespace) -> Result<(Child, u32), String> {
         .stderr(Stdio::null());
     let mut outer = namespace.spawn(&mut unshare);
     let mut said = String::new();
-    let words = outer.stdout.take().expect("its output is a pipe");
+    let words = outer.stdout.take().expect("stdout should be piped");
     let _ = BufReader::new(words).read_line(&mut said);
     let id = outer.id();
     let children = fs::read_to_string(format!("/proc/{id}/task/{id}/children"));
@@ -243,7 +243,7 @@ fn space(namespace: &Namespace) -> Result<(Child, u32), String> {
         _ => {
             let _ = outer.kill();
             let _ = outer.wait();
-            Err("this machine has no namespaces of mounts and processes".to_owned())
+            Err("this host cannot create mount and PID namespaces".to_owned())
         }
     }
 }

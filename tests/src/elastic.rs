@@ -132,10 +132,10 @@ impl Elastic {
     /// When it gets to none of them in time.
     #[track_caller]
     pub fn wait_at(&self, id: &str, numbers: &[usize]) -> usize {
-        wait_for("the address is where it should be", PATIENCE, || {
+        wait_for("the Elastic IP moves to an expected node", PATIENCE, || {
             let holder = self.holder(id);
             let there = holder.filter(|holder| numbers.contains(holder));
-            there.ok_or_else(|| format!("{id} is at {holder:?}, and should be at {numbers:?}"))
+            there.ok_or_else(|| format!("{id} is held by {holder:?}; expected one of {numbers:?}"))
         })
     }
 
@@ -145,7 +145,7 @@ impl Elastic {
     /// When that does not happen in time.
     #[track_caller]
     pub fn wait_problem(&self, number: usize, id: &str, words: Option<&str>) {
-        wait_for("problems are as they should be", PATIENCE, || {
+        wait_for("the problem appears or clears", PATIENCE, || {
             let status: v1::FleetStatus = self.fleet.status_of(number)?;
             let mut problems = status.problems.iter();
             let found = problems.find(|problem| problem.id == id);

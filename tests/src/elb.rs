@@ -46,7 +46,7 @@ pub fn key_for(fleet: &Fleet, person: &str, role: &str, valid_for: &str) -> Key 
     arguments.extend(["--output", "json"]);
     let key: Value = fleet.client().run(&arguments).expect_code(0).json();
     ["access_key_id", "secret_access_key"]
-        .map(|name| key[name].as_str().expect("a text").to_owned())
+        .map(|name| key[name].as_str().expect("field should be a string").to_owned())
 }
 
 /// Runs a client that calls node `number` with `key`, to its end.

@@ -43,7 +43,7 @@ impl<'n> Etcd<'n> {
             address: (address, PORT).into(),
             namespace,
         };
-        wait_for("etcd answers", Duration::from_secs(30), || {
+        wait_for("etcd accepts writes", Duration::from_secs(30), || {
             etcd.try_put("/ready", "yes")
         });
         etcd
@@ -56,7 +56,7 @@ impl<'n> Etcd<'n> {
 
     /// Gives `key` the value `value`.
     pub fn put(&self, key: &str, value: &str) {
-        self.try_put(key, value).expect("etcd takes a key");
+        self.try_put(key, value).expect("etcd put should succeed");
     }
 
     /// Removes `key`.
@@ -68,7 +68,7 @@ impl<'n> Etcd<'n> {
                 client.delete(key, None).await
             })
         });
-        deleted.expect("etcd removes a key");
+        deleted.expect("etcd delete should succeed");
     }
 
     fn try_put(&self, key: &str, value: &str) -> Result<(), String> {

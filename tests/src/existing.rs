@@ -159,7 +159,7 @@ impl Site {
     ) -> Option<Existing> {
         let agents = AgentsUnit::new(&BTreeMap::new());
         let unit = |name: &str| fs::read_to_string(repository().join("deploy/systemd").join(name));
-        let [vrrp, path] = VRRP_UNITS.map(|name| unit(name).expect("the unit"));
+        let [vrrp, path] = VRRP_UNITS.map(|name| unit(name).expect("unit file should be readable"));
         let files_of_agents = agents.files();
         let services: [Service<'_>; 3] = [
             agents.service(&files_of_agents),
@@ -203,19 +203,19 @@ impl Site {
         ]);
         let directory = self.scratch.directory(&name);
         let (etc, units) = (directory.join("files/etc"), directory.join("files/units"));
-        fs::create_dir_all(&etc).expect("a directory");
-        fs::create_dir_all(&units).expect("a directory");
+        fs::create_dir_all(&etc).expect("directory should be accessible");
+        fs::create_dir_all(&units).expect("directory should be accessible");
         let hosts: String = (1..=9)
             .map(|number| format!("{} {}\n", address(number), self::name(number)))
             .collect();
-        fs::write(etc.join("hosts"), format!("127.0.0.1 localhost\n{hosts}")).expect("a file");
-        fs::write(etc.join("hostname"), format!("{name}\n")).expect("a file");
+        fs::write(etc.join("hosts"), format!("127.0.0.1 localhost\n{hosts}")).expect("file should be writable");
+        fs::write(etc.join("hostname"), format!("{name}\n")).expect("file should be writable");
         for (name, unit, files) in services {
-            fs::write(units.join(name), unit).expect("a unit");
+            fs::write(units.join(name), unit).expect("unit file should be writable");
             for (path, text) in *files {
                 let path = etc.join(path);
-                fs::create_dir_all(path.parent().expect("a directory")).expect("a directory");
-                fs::write(path, text).expect("a file");
+                fs::create_dir_all(path.parent().expect("directory should be accessible")).expect("directory should be accessible");
+                fs::write(path, text).expect("file should be writable");
             }
         }
         let systemd = Systemd::boot(&namespace, &directory)?;
@@ -269,11 +269,11 @@ impl AgentsUnit {
         }
         let with = |file: &str, line: String| {
             let before = fs::read_to_string(Path::new("/etc").join(file));
-            before.expect("users and groups") + &line
+            before.expect("passwd and group should be readable") + &line
         };
         let home = "/var/lib/hafleet:/usr/sbin/nologin";
         Self {
-            text: unit.expect("the unit").replace("[Service]\n", &service),
+            text: unit.expect("unit file should be readable").replace("[Service]\n", &service),
             users: with("passwd", format!("hafleet:x:{USER}:{USER}::{home}\n")),
             groups: with("group", format!("hafleet:x:{USER}:\n")),
         }
@@ -373,13 +373,13 @@ impl Existing {
             UnixStream::connect(&path).unwrap_or_else(|error| panic!("{path:?}: {error}"));
         stream
             .write_all(format!("{command}\n").as_bytes())
-            .expect("a socket that reads");
+            .expect("socket should accept the command");
         // A master answers until it hears that nothing more is asked.
         stream
             .shutdown(Shutdown::Write)
-            .expect("a socket that is open");
+            .expect("socket should be open");
         let mut answer = String::new();
-        stream.read_to_string(&mut answer).expect("an answer");
+        stream.read_to_string(&mut answer).expect("response should be valid");
         answer
     }
 
@@ -426,7 +426,7 @@ pub fn has(program: &str) -> bool {
         .output();
     let found = found.is_ok_and(|output| output.status.success());
     if !found {
-        eprintln!("left out: {program} is not installed");
+        eprintln!("skipped: {program} is not installed");
     }
     found
 }

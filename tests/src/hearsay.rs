@@ -23,7 +23,7 @@ impl Hearsay {
     /// # Panics
     /// When that is not `IP:PORT`.
     pub fn about(id: &str, generation: u64, address: &str) -> Self {
-        let address = address.parse().expect("IP:PORT");
+        let address = address.parse().expect("address should be IP:PORT");
         Self {
             about: ChitchatId::new(id, generation, address),
             said: Vec::new(),
@@ -70,7 +70,7 @@ impl Hearsay {
         }
         // One block as it is, and no more.
         let mut packed = vec![2];
-        let len = u16::try_from(delta.len()).expect("a short delta");
+        let len = u16::try_from(delta.len()).expect("delta length should fit in u16");
         len.serialize(&mut packed);
         packed.extend(delta);
         packed.push(0);

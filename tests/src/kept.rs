@@ -70,7 +70,7 @@ impl KeptClients {
     /// Lets each finish its request, and says what became of all.
     pub fn stop(mut self) -> KeptOutcome {
         self.stop.store(true, Ordering::Relaxed);
-        let thread = self.thread.take().expect("clients are stopped once");
+        let thread = self.thread.take().expect("clients should be stopped only once");
         thread
             .join()
             .unwrap_or_else(|panic| std::panic::resume_unwind(panic))

@@ -112,7 +112,7 @@ impl Knot {
                 return knot;
             }
         }
-        panic!("no port stayed free for knotd");
+        panic!("knotd could not bind a free port");
     }
 
     /// Where it listens.
@@ -180,7 +180,7 @@ impl Knot {
     /// Starts it again where it was.
     pub fn start_again(&mut self) {
         self.child = run(self.directory.path(), &self.start);
-        assert!(self.listens(), "knotd did not start again");
+        assert!(self.listens(), "knotd failed to restart");
     }
 
     /// Waits until it takes connections, or ends.
@@ -196,7 +196,7 @@ impl Knot {
             }
             std::thread::yield_now();
         }
-        panic!("knotd does not listen within {LIMIT:?}");
+        panic!("knotd is not listening after {LIMIT:?}");
     }
 }
 
@@ -215,7 +215,7 @@ fn run(directory: &Path, start: &Start) -> Child {
     let config = directory.join("knot.conf");
     let program = ["/usr/sbin/knotd", "/usr/bin/knotd"].map(PathBuf::from);
     let program = program.into_iter().find(|program| program.is_file());
-    let program = program.expect("`make test-deps` installs knot");
+    let program = program.expect("knotd should be installed; run `make test-deps`");
     let mut command = match start.end {
         End::Namespace => Command::new(program),
         End::Thread => {

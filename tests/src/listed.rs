@@ -16,7 +16,7 @@ impl List {
     /// A list that does not exist yet, in a directory of its own.
     pub fn new(scratch: &Scratch) -> Self {
         let directory = scratch.new_path("listed");
-        fs::create_dir(&directory).expect("a directory in the temporary one");
+        fs::create_dir(&directory).expect("scratch subdirectory should be created");
         Self {
             path: directory.join("servers.json"),
         }
@@ -35,13 +35,13 @@ impl List {
         };
         let list: Vec<_> = servers.into_iter().map(server).collect();
         let next = self.path.with_extension("next");
-        fs::write(&next, serde_json::json!(list).to_string()).expect("the next list");
-        fs::rename(next, &self.path).expect("the list is replaced");
+        fs::write(&next, serde_json::json!(list).to_string()).expect("temporary server list should be writable");
+        fs::rename(next, &self.path).expect("server list should be replaced");
     }
 
     /// Takes it away, which is an error of the source and no empty list.
     pub fn remove(&self) {
-        fs::remove_file(&self.path).expect("there is a list");
+        fs::remove_file(&self.path).expect("server list should exist");
     }
 
     /// A spec whose backend `app` has the listed servers and no others, with further `lines` of its part `discovery`.

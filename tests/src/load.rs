@@ -63,7 +63,7 @@ impl Load {
     /// Begins no more requests, waits for those under way, and says what became of all.
     pub fn stop(mut self) -> Outcome {
         self.stop.store(true, Ordering::Relaxed);
-        let thread = self.thread.take().expect("a load is stopped once");
+        let thread = self.thread.take().expect("load should be stopped only once");
         thread
             .join()
             .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
@@ -105,11 +105,11 @@ async fn run(plan: Plan, stopped: &AtomicBool) -> Outcome {
             .spawn(async move { (ask(target, "/", LIMIT).await.map(drop), scheduled.elapsed()) });
         outcome.sent += 1;
         while let Some(finished) = under_way.try_join_next() {
-            outcome.count(finished.expect("a request does not panic"));
+            outcome.count(finished.expect("request task should not panic"));
         }
     }
     while let Some(finished) = under_way.join_next().await {
-        outcome.count(finished.expect("a request does not panic"));
+        outcome.count(finished.expect("request task should not panic"));
     }
     outcome
 }
@@ -117,7 +117,7 @@ async fn run(plan: Plan, stopped: &AtomicBool) -> Outcome {
 impl Default for Outcome {
     fn default() -> Self {
         let latency =
-            Histogram::new_with_bounds(1, 60_000_000, 3).expect("bounds that are in order");
+            Histogram::new_with_bounds(1, 60_000_000, 3).expect("histogram bounds should be valid");
         Self {
             sent: 0,
             faults: BTreeMap::new(),

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 pub fn can_make_namespaces() -> bool {
     let is_root = rustix::process::geteuid().is_root();
     if !is_root {
-        eprintln!("network namespaces need root, and this is not root");
+        eprintln!("creating network namespaces requires root");
     }
     is_root
 }
@@ -18,7 +18,7 @@ pub fn can_make_namespaces() -> bool {
 /// # Panics
 /// When one is not, or this process may not use them.
 pub fn expect_programs() {
-    assert!(can_make_namespaces(), "run it as root");
+    assert!(can_make_namespaces(), "run this test as root");
     for program in ["ip", "nft", "haproxy"] {
         let found = Command::new(program)
             .arg("-V")
@@ -41,12 +41,12 @@ pub fn hafleet() -> PathBuf {
         let path = PathBuf::from(path);
         assert!(
             path.is_file(),
-            "HAFLEET_BIN is {}, and no file is there",
+            "HAFLEET_BIN is set to {}, which is not a file",
             path.display()
         );
         return path;
     }
-    let own = env::current_exe().expect("a process knows its own program");
+    let own = env::current_exe().expect("path of the test binary should be available");
     let beside = own
         .ancestors()
         .skip(1)
@@ -55,7 +55,7 @@ pub fn hafleet() -> PathBuf {
     let found = beside.into_iter().find(|path| path.is_file());
     found.unwrap_or_else(|| {
         panic!(
-            "hafleet is not built beside {}; `make test` and `make bench` build it first",
+            "no hafleet binary next to {}; `make test` and `make bench` build it first",
             own.display()
         )
     })
@@ -79,13 +79,13 @@ pub fn hafleet_without_ec2() -> PathBuf {
 /// When it is not where it was said to be.
 pub fn previous_hafleet() -> Option<PathBuf> {
     let Some(path) = env::var_os("HAFLEET_PREVIOUS").map(PathBuf::from) else {
-        eprintln!("HAFLEET_PREVIOUS is not set: this program is replaced by itself");
+        eprintln!("HAFLEET_PREVIOUS is not set; upgrading from the current version to itself");
         return None;
     };
     let place = path.display();
     assert!(
         path.is_file(),
-        "HAFLEET_PREVIOUS is {place}, and no file is there"
+        "HAFLEET_PREVIOUS is set to {place}, which is not a file"
     );
     Some(path)
 }
@@ -95,7 +95,7 @@ pub fn repository() -> &'static Path {
     let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
     tests
         .parent()
-        .expect("the tests are a folder of the repository")
+        .expect("tests directory should have a parent")
 }
 
 /// The interpreter with grpcio and its tools; none when it is missing and that was allowed.
@@ -109,11 +109,11 @@ pub fn python() -> Option<PathBuf> {
         return Some(python);
     }
     let missing = format!(
-        "{} is not there: `make test-tools` installs it",
+        "{} is missing; run `make test-tools`",
         python.display()
     );
     assert!(env::var_os("HAFLEET_ALLOW_SKIP").is_some(), "{missing}");
-    eprintln!("left out: {missing}");
+    eprintln!("skipped: {missing}");
     None
 }
 
@@ -133,7 +133,7 @@ pub fn other_haproxy(since: [u32; 2]) -> Option<PathBuf> {
     let mut programs = programs.chain(["/usr/sbin/haproxy".into()]);
     let other = programs.find(|program| has_it(program).is_some_and(|found| Some(found) != own));
     if other.is_none() {
-        eprintln!("left out: `make haproxy-versions` has put no other HAProxy here");
+        eprintln!("skipped: no suitable HAProxy version is installed; run `make haproxy-versions`");
     }
     other
 }
@@ -144,7 +144,7 @@ pub fn can_queue() -> bool {
     let tried = Command::new("unshare").args(["-n", "nft", rule]).output();
     let can = tried.is_ok_and(|tried| tried.status.success());
     if !can {
-        eprintln!("hold-syn is left out: this kernel has no queues for nftables");
+        eprintln!("skipped hold-syn: this kernel does not support nftables queues");
     }
     can
 }
