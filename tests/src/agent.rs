@@ -1,4 +1,4 @@
-//! One agent's process: its file, its start, and what can befall it.
+//! The configuration and the process of an agent under test.
 
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
@@ -16,45 +16,39 @@ use crate::process::Process;
 /// The agents' gRPC port.
 pub const PORT: u16 = 7440;
 
-/// What an agent is told in its file and its environment.
+/// The contents of an agent's `agent.toml`, and how its process is launched.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// Its program.
     pub program: PathBuf,
-    /// Its node id.
     pub id: String,
-    /// Its fleet.
     pub fleet: String,
-    /// Where it listens and is reached.
+    /// The address that the agent listens on and advertises.
     pub address: Ipv4Addr,
-    /// Where it looks for others.
+    /// The `IP:PORT` addresses through which the agent finds its peers.
     pub seeds: Vec<String>,
-    /// The directory of its certificate.
+    /// The directory with the node's certificate and key.
     pub identity: PathBuf,
-    /// The directory for all its files.
+    /// The directory for the agent's configuration, log and data.
     pub home: PathBuf,
-    /// Further lines of its file's `[haproxy]` part.
+    /// Additional lines for the `[haproxy]` section.
     pub haproxy: Vec<String>,
-    /// Further parts of its file, each with its head.
+    /// Additional TOML sections, each including its header.
     pub parts: Vec<String>,
-    /// What starts the program, with its arguments, where it is not started as it is.
+    /// A wrapper command, with arguments, that launches the binary. If empty, the binary is run directly.
     pub launcher: Vec<String>,
-    /// Its environment, beside what every agent has.
+    /// Additional environment variables.
     pub environment: BTreeMap<String, String>,
 }
 
 impl Settings {
-    /// Its file.
     pub fn file(&self) -> PathBuf {
         self.home.join("agent.toml")
     }
 
-    /// Its log.
     pub fn log(&self) -> PathBuf {
         self.home.join("agent.log")
     }
 
-    /// Writes its file.
     pub fn write(&self) {
         let quoted: Vec<_> = self.seeds.iter().map(|seed| format!("{seed:?}")).collect();
         let Self {
@@ -84,12 +78,12 @@ impl Settings {
         fs::write(self.file(), text).expect("agent.toml should be writable");
     }
 
-    /// Where its store is, and all else that it must not forget.
+    /// Returns the directory of the store and other persistent state.
     pub fn data(&self) -> PathBuf {
         self.home.join("data")
     }
 
-    /// The command that starts it.
+    /// Builds the command that starts the agent.
     pub fn command(&self) -> Command {
         let mut command = match self.launcher.split_first() {
             Some((launcher, arguments)) => {
@@ -109,7 +103,7 @@ impl Settings {
     }
 }
 
-/// A running agent. It is killed when it is dropped; its HAProxy is not.
+/// A running agent. Dropping it kills the agent but leaves its HAProxy running.
 #[derive(Debug)]
 pub struct Agent {
     child: Child,
@@ -117,7 +111,7 @@ pub struct Agent {
 }
 
 impl Agent {
-    /// Starts it in `namespace`.
+    /// Writes the configuration and starts the agent in `namespace`.
     pub fn start(namespace: &Namespace, settings: &Settings) -> Self {
         settings.write();
         let log = OpenOptions::new()
@@ -136,7 +130,6 @@ impl Agent {
         }
     }
 
-    /// Its process.
     pub fn process(&self) -> Process {
         let pid = self.child.id();
         Process::find(pid).unwrap_or(Process {
@@ -145,18 +138,18 @@ impl Agent {
         })
     }
 
-    /// Whether it has ended by itself, and how.
+    /// Returns the exit status, or `None` if the agent is still running.
     pub fn ended(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().expect("waiting for the child should succeed")
     }
 
-    /// `kill -9`.
+    /// Kills the agent with SIGKILL.
     pub fn kill(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 
-    /// Asks it to leave and waits until it has.
+    /// Sends SIGTERM and waits for the agent to exit.
     pub fn terminate(&mut self) -> ExitStatus {
         self.process().signal(Signal::TERM);
         wait_for(
@@ -166,7 +159,7 @@ impl Agent {
         )
     }
 
-    /// Stops it where it is.
+    /// Sends SIGSTOP and waits until the process has stopped.
     pub fn stop(&self) {
         self.process().signal(Signal::STOP);
         wait_until("the process stops", Duration::from_secs(5), || {
@@ -174,12 +167,11 @@ impl Agent {
         });
     }
 
-    /// Lets it go on.
+    /// Sends SIGCONT.
     pub fn go_on(&self) {
         self.process().signal(Signal::CONT);
     }
 
-    /// Its log's last lines.
     pub fn log_tail(&self, lines: usize) -> String {
         log_tail(&self.log, lines)
     }
@@ -191,13 +183,13 @@ impl Drop for Agent {
     }
 }
 
-/// The last `lines` of the file `log`.
+/// Returns the last `lines` lines of the file `log`.
 pub fn log_tail(log: &Path, lines: usize) -> String {
     let text = fs::read(log)
         .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
         .unwrap_or_default();
-    let all: Vec<_> = text.lines().collect();
-    all[all.len().saturating_sub(lines)..].join("\n")
+    let all_lines: Vec<_> = text.lines().collect();
+    all_lines[all_lines.len().saturating_sub(lines)..].join("\n")
 }
 
 fn is_stopped(pid: u32) -> bool {

@@ -1,4 +1,4 @@
-//! A fleet's certificate authority, made and used through the command line as a person would.
+//! A fleet's root CA, managed through `hafleet pki`.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -6,7 +6,7 @@ use std::process::Command;
 
 use crate::machine::hafleet;
 
-/// An authority in a directory, and the identities that it issued beside it.
+/// A root CA and the identities that it has issued, each in a subdirectory of one directory.
 #[derive(Debug)]
 pub struct Authority {
     root: PathBuf,
@@ -14,25 +14,24 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// A new authority of `fleet`, with everything in `root`.
+    /// Creates the root CA of `fleet` below `root`.
     pub fn create(fleet: &str, root: PathBuf) -> Self {
-        let authority = Self {
+        let ca = Self {
             root,
             fleet: fleet.to_owned(),
         };
         pki(
             &["init", "--fleet", fleet, "--dir"],
-            &[&authority.root.join("authority")],
+            &[&ca.root.join("authority")],
         );
-        authority
+        ca
     }
 
-    /// The fleet's name.
     pub fn fleet(&self) -> &str {
         &self.fleet
     }
 
-    /// The directory of the authority itself.
+    /// Returns the directory with the CA's own certificate and key.
     pub fn directory(&self) -> PathBuf {
         self.root.join("authority")
     }
@@ -42,22 +41,23 @@ impl Authority {
         self.issue(id, &["--node", id, "--address", &address.to_string()])
     }
 
-    /// Issues another identity to the node `id`, at another address, and returns its directory, which is called `name`.
+    /// Issues a second identity to the node `id` for another address, and returns its directory, which is called
+    /// `name`.
     pub fn twin(&self, name: &str, id: &str, address: Ipv4Addr) -> PathBuf {
         self.issue(name, &["--node", id, "--address", &address.to_string()])
     }
 
-    /// Issues an identity to a person and returns its directory.
+    /// Issues an identity to a user and returns its directory.
     pub fn person(&self, name: &str, role: &str) -> PathBuf {
         self.issue(name, &["--person", name, "--role", role])
     }
 
-    fn issue(&self, name: &str, whom: &[&str]) -> PathBuf {
+    fn issue(&self, name: &str, subject_arguments: &[&str]) -> PathBuf {
         let out = self.root.join(name);
         let mut command = Command::new(hafleet());
         command
             .args(["pki", "issue"])
-            .args(whom)
+            .args(subject_arguments)
             .arg("--authority")
             .arg(self.directory())
             .arg("--out")
@@ -67,8 +67,8 @@ impl Authority {
     }
 }
 
-fn pki(words: &[&str], paths: &[&Path]) {
-    succeed(Command::new(hafleet()).arg("pki").args(words).args(paths));
+fn pki(arguments: &[&str], paths: &[&Path]) {
+    succeed(Command::new(hafleet()).arg("pki").args(arguments).args(paths));
 }
 
 fn succeed(command: &mut Command) {

@@ -1,4 +1,4 @@
-//! Small HTTP servers for HAProxy to send requests to.
+//! Minimal HTTP servers that receive the requests forwarded by HAProxy.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,7 +13,8 @@ use tokio::time::sleep;
 use crate::namespace::Namespace;
 use crate::request::runtime;
 
-/// A server that answers every request at once with its name, on connections that it keeps unless asked not to. It ends when it is dropped.
+/// An HTTP server with a fixed response. It keeps connections alive unless the client sends `Connection: close`, and
+/// stops on drop.
 #[derive(Debug)]
 pub struct Backend {
     address: SocketAddr,
@@ -22,25 +23,25 @@ pub struct Backend {
 }
 
 impl Backend {
-    /// Starts one in `namespace`; it listens when this returns.
+    /// Starts a server in `namespace` that responds with `name`. The server is listening when this returns.
     pub fn start(namespace: &Namespace, address: SocketAddr, name: &str) -> Self {
         Self::slow(namespace, address, name, Duration::ZERO)
     }
 
-    /// Starts one that takes `delay` for each answer.
+    /// Starts a server that delays each response by `delay`.
     pub fn slow(namespace: &Namespace, address: SocketAddr, name: &str, delay: Duration) -> Self {
-        let answer = format!(
+        let response = format!(
             "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{name}",
             name.len()
         );
-        Self::answering(namespace, address, answer, delay)
+        Self::answering(namespace, address, response, delay)
     }
 
-    /// Starts one that gives each request `answer`, as it is, after `delay`.
+    /// Starts a server that sends `response` verbatim after `delay`.
     pub fn answering(
         namespace: &Namespace,
         address: SocketAddr,
-        answer: String,
+        response: String,
         delay: Duration,
     ) -> Self {
         let listener = namespace.run(|| std::net::TcpListener::bind(address));
@@ -54,7 +55,7 @@ impl Backend {
                 let listener =
                     TcpListener::from_std(listener).expect("listener should register with the runtime");
                 tokio::select! {
-                    () = serve(listener, answer.into_bytes().into(), delay) => {}
+                    () = serve(listener, response.into_bytes().into(), delay) => {}
                     _ = stopped => {}
                 }
             });
@@ -66,7 +67,6 @@ impl Backend {
         }
     }
 
-    /// Where it listens.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -81,19 +81,19 @@ impl Drop for Backend {
     }
 }
 
-async fn serve(listener: TcpListener, answer: Arc<[u8]>, delay: Duration) {
+async fn serve(listener: TcpListener, response: Arc<[u8]>, delay: Duration) {
     loop {
         if let Ok((stream, _)) = listener.accept().await {
-            let answer = Arc::clone(&answer);
+            let response = Arc::clone(&response);
             tokio::spawn(async move {
-                // The other side may leave at any time.
-                let _ = converse(stream, &answer, delay).await;
+                // The client may disconnect at any time.
+                let _ = converse(stream, &response, delay).await;
             });
         }
     }
 }
 
-async fn converse(mut stream: TcpStream, answer: &[u8], delay: Duration) -> std::io::Result<()> {
+async fn converse(mut stream: TcpStream, response: &[u8], delay: Duration) -> std::io::Result<()> {
     let _ = stream.set_nodelay(true);
     let (mut pending, mut buffer) = (Vec::new(), [0_u8; 4096]);
     loop {
@@ -107,7 +107,7 @@ async fn converse(mut stream: TcpStream, answer: &[u8], delay: Duration) -> std:
             if !delay.is_zero() {
                 sleep(delay).await;
             }
-            stream.write_all(answer).await?;
+            stream.write_all(response).await?;
             if String::from_utf8_lossy(&head)
                 .to_ascii_lowercase()
                 .contains("\r\nconnection: close")

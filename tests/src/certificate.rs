@@ -1,4 +1,4 @@
-//! Certificates of the traffic, and what clients are shown.
+//! Generates TLS certificates for frontends, and inspects the certificates that HAProxy serves.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -7,24 +7,24 @@ use std::process::{Command, Stdio};
 use crate::client::Client;
 use crate::namespace::Namespace;
 
-/// A certificate that no authority of a fleet has to do with, with its chain and key in files.
+/// A server certificate with its chain and key on disk. It is unrelated to the fleet's own CA.
 #[derive(Debug)]
 pub struct Certificate {
     directory: PathBuf,
 }
 
 impl Certificate {
-    /// Makes one for `name` with files in `directory`, signed by an authority of its own. Its key is as `openssl` makes
-    /// them with `kind`, such as `rsa:2048` or `ec:prime256v1`.
-    pub fn make(directory: PathBuf, name: &str, kind: &str) -> Self {
-        let key = |file: &str, kind: &str| {
-            let option = match kind.split_once(':') {
+    /// Generates a certificate for `name` in `directory`, signed by a new CA. `key_type` is a value such as `rsa:2048`
+    /// or `ec:prime256v1`.
+    pub fn make(directory: PathBuf, name: &str, key_type: &str) -> Self {
+        let generate_key = |file: &str, key_type: &str| {
+            let option = match key_type.split_once(':') {
                 Some(("rsa", bits)) => ["RSA".to_owned(), format!("rsa_keygen_bits:{bits}")],
                 Some(("ec", curve)) => ["EC".to_owned(), format!("ec_paramgen_curve:{curve}")],
-                _ => panic!("unknown key type {kind:?}"),
+                _ => panic!("unknown key type {key_type:?}"),
             };
             let [algorithm, option] = &option;
-            let words = [
+            let arguments = [
                 "genpkey",
                 "-algorithm",
                 algorithm,
@@ -33,11 +33,11 @@ impl Certificate {
                 "-out",
                 file,
             ];
-            openssl(&directory, &words);
+            openssl(&directory, &arguments);
         };
-        key("ca-key.pem", "ec:prime256v1");
+        generate_key("ca-key.pem", "ec:prime256v1");
         let subject = format!("/CN=signer of {name}");
-        let words = [
+        let arguments = [
             "req",
             "-x509",
             "-key",
@@ -47,14 +47,14 @@ impl Certificate {
             "-subj",
             &subject,
         ];
-        openssl(&directory, &[&words[..], &["-out", "chain.pem"]].concat());
-        key("key.pem", kind);
+        openssl(&directory, &[&arguments[..], &["-out", "chain.pem"]].concat());
+        generate_key("key.pem", key_type);
         let (subject, names) = (format!("/CN={name}"), format!("subjectAltName=DNS:{name}"));
-        let words = [
+        let arguments = [
             "req", "-new", "-key", "key.pem", "-subj", &subject, "-addext", &names,
         ];
-        openssl(&directory, &[&words[..], &["-out", "request.pem"]].concat());
-        let words = [
+        openssl(&directory, &[&arguments[..], &["-out", "request.pem"]].concat());
+        let arguments = [
             "x509",
             "-req",
             "-in",
@@ -70,27 +70,27 @@ impl Certificate {
             "-out",
             "cert.pem",
         ];
-        openssl(&directory, &words);
+        openssl(&directory, &arguments);
         Self { directory }
     }
 
-    /// The one that [`Self::make`] has made with files in `directory`, which it does the first time.
-    pub fn once(directory: PathBuf, name: &str, kind: &str) -> Self {
+    /// Reuses the certificate in `directory`, or generates it on the first call.
+    pub fn once(directory: PathBuf, name: &str, key_type: &str) -> Self {
         match directory.join("cert.pem").exists() {
             true => Self { directory },
-            false => Self::make(directory, name, kind),
+            false => Self::make(directory, name, key_type),
         }
     }
 
-    /// The file of a certificate for the same key that has expired.
+    /// Issues an expired certificate for the same key and returns its path.
     pub fn expired(&self) -> String {
-        let words = ["x509", "-req", "-in", "request.pem", "-CA", "chain.pem"];
-        let signed = ["-CAkey", "ca-key.pem", "-days", "-1", "-out", "expired.pem"];
-        openssl(&self.directory, &[&words[..], &signed[..]].concat());
+        let arguments = ["x509", "-req", "-in", "request.pem", "-CA", "chain.pem"];
+        let signing_arguments = ["-CAkey", "ca-key.pem", "-days", "-1", "-out", "expired.pem"];
+        openssl(&self.directory, &[&arguments[..], &signing_arguments[..]].concat());
         self.file("expired.pem")
     }
 
-    /// Its file `cert.pem`, `chain.pem` or `key.pem`.
+    /// Returns the path of `cert.pem`, `chain.pem` or `key.pem`.
     pub fn file(&self, name: &str) -> String {
         let path = self.directory.join(name);
         path.to_str()
@@ -98,39 +98,39 @@ impl Certificate {
             .to_owned()
     }
 
-    /// All of it as HAProxy reads it.
+    /// Returns the certificate, chain and key as one PEM bundle for HAProxy.
     pub fn pem(&self) -> String {
         let read = |name: &str| std::fs::read_to_string(self.file(name)).expect("PEM file should be readable");
         ["cert.pem", "chain.pem", "key.pem"].map(read).concat()
     }
 }
 
-/// Whom the certificate that `address` shows is for; none when it shows none.
+/// Returns the common name of the certificate served at `address`, if there is one.
 pub fn shown(client: &Client<'_>, namespace: &Namespace, address: SocketAddr) -> Option<String> {
-    let told = told(client, namespace, address);
-    let line = told
+    let output = told(client, namespace, address);
+    let line = output
         .lines()
         .find_map(|line| line.strip_prefix("subject="))?;
     let name = line.replace(' ', "");
     Some(name.trim_start_matches("CN=").to_owned())
 }
 
-/// The certificate of an issuer called `issuer` that `address` shows, as PEM; none when it shows another, or none.
+/// Returns the PEM body of the certificate served at `address`, if its issuer name contains `issuer`.
 pub fn pem_issued(
     client: &Client<'_>,
     namespace: &Namespace,
     address: SocketAddr,
     issuer: &str,
 ) -> Option<String> {
-    let told = told(client, namespace, address);
-    let line = told.lines().find(|line| line.starts_with("issuer="))?;
-    let is_its = line.contains(issuer);
-    let (_, pem) = told.split_once("-----BEGIN CERTIFICATE-----")?;
+    let output = told(client, namespace, address);
+    let line = output.lines().find(|line| line.starts_with("issuer="))?;
+    let issuer_matches = line.contains(issuer);
+    let (_, pem) = output.split_once("-----BEGIN CERTIFICATE-----")?;
     let (pem, _) = pem.split_once("-----END")?;
-    is_its.then(|| pem.to_owned())
+    issuer_matches.then(|| pem.to_owned())
 }
 
-/// What `openssl` says of whoever answers at `address`.
+/// Returns the output of `openssl s_client` for `address`.
 fn told(client: &Client<'_>, namespace: &Namespace, address: SocketAddr) -> String {
     let client = Client {
         namespace: Some(namespace),
@@ -141,13 +141,13 @@ fn told(client: &Client<'_>, namespace: &Namespace, address: SocketAddr) -> Stri
     client.finish(command).stdout
 }
 
-fn openssl(directory: &Path, words: &[&str]) {
+fn openssl(directory: &Path, arguments: &[&str]) {
     let output = Command::new("openssl")
-        .args(words)
+        .args(arguments)
         .current_dir(directory)
         .stdin(Stdio::null())
         .output()
         .expect("openssl should be installed");
-    let complaint = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "openssl {words:?}: {complaint}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "openssl {arguments:?}: {stderr}");
 }

@@ -1,4 +1,4 @@
-//! The `hafleet` command as a person runs it, in any namespace and with any identity.
+//! Runs the `hafleet` CLI in any namespace and with any identity.
 
 use std::fmt;
 use std::fs::{self, File};
@@ -18,36 +18,36 @@ use crate::namespace::Namespace;
 use crate::request::runtime;
 use crate::scratch::Scratch;
 
-/// How long one program may run, also one that uses a browser while the machine has other work: it has deadlines of its own for
-/// each step.
+/// The timeout of a `hafleet` command. It allows for a command that uses a browser on a busy host, which has its own
+/// timeout for each step.
 const LIMIT: Duration = Duration::from_secs(210);
 
-/// How long another program may run. It may be one that does all that a test does, on a machine that is busy with others.
+/// The timeout of any other program, which may drive a whole test on a busy host.
 const DRIVE_LIMIT: Duration = Duration::from_secs(200);
 
-/// How long one agent may take to say how the fleet is.
+/// The timeout of a status request to one agent.
 const STATUS_LIMIT: Duration = Duration::from_secs(10);
 
-/// Where and as whom commands are run.
+/// The namespace, endpoints and identity with which commands run.
 #[derive(Debug, Clone)]
 pub struct Client<'a> {
-    /// Where; outside of any namespace when there is none.
+    /// The namespace to run in, or `None` for the host's network.
     pub namespace: Option<&'a Namespace>,
-    /// Agents to ask, in turn.
+    /// The agents to try, in order.
     pub endpoints: Vec<String>,
     /// The directory of the caller's certificate.
     pub identity: Option<PathBuf>,
-    /// Where files of commands go.
+    /// The directory for the commands' input and output files.
     pub scratch: &'a Scratch,
 }
 
 impl Client<'_> {
-    /// Runs `hafleet` with `arguments`, the endpoints and the identity, to its end.
+    /// Runs `hafleet` with `arguments`, the endpoints and the identity, and waits for it to exit.
     pub fn run(&self, arguments: &[&str]) -> Finished {
         self.run_with(arguments, |_| {})
     }
 
-    /// [`Client::run`] of a command that `adjust` has changed.
+    /// Like [`Self::run`], but lets `adjust` modify the command first.
     pub fn run_with(&self, arguments: &[&str], adjust: impl FnOnce(&mut Command)) -> Finished {
         let mut command = Command::new(hafleet());
         command
@@ -64,21 +64,21 @@ impl Client<'_> {
         self.finish_within(command, LIMIT)
     }
 
-    /// Runs any program where the commands run.
+    /// Runs an arbitrary command in the client's namespace and waits for it to exit.
     pub fn finish(&self, command: Command) -> Finished {
         self.finish_within(command, DRIVE_LIMIT)
     }
 
-    fn finish_within(&self, mut command: Command, limit: Duration) -> Finished {
-        let (out, err) = (
+    fn finish_within(&self, mut command: Command, timeout: Duration) -> Finished {
+        let (stdout_path, stderr_path) = (
             self.scratch.new_path("stdout"),
             self.scratch.new_path("stderr"),
         );
         command.stdin(Stdio::null());
         command
-            .stdout(File::create(&out).expect("file should be writable"))
-            .stderr(File::create(&err).expect("file should be writable"));
-        let begun = Instant::now();
+            .stdout(File::create(&stdout_path).expect("file should be writable"))
+            .stderr(File::create(&stderr_path).expect("file should be writable"));
+        let start = Instant::now();
         let mut child = match self.namespace {
             Some(namespace) => namespace.spawn(&mut command),
             None => command
@@ -88,7 +88,7 @@ impl Client<'_> {
         let status = loop {
             match child.try_wait().expect("waiting for the child should succeed") {
                 Some(status) => break status,
-                None if begun.elapsed() > limit => {
+                None if start.elapsed() > timeout => {
                     let _ = child.kill();
                     break child.wait().expect("waiting for the killed child should succeed");
                 }
@@ -97,34 +97,36 @@ impl Client<'_> {
         };
         let read =
             |path: &Path| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
-        let finished = Finished {
+        let output = Finished {
             command: format!("{command:?}"),
             code: status.code(),
-            stdout: read(&out),
-            stderr: read(&err),
-            took: begun.elapsed(),
+            stdout: read(&stdout_path),
+            stderr: read(&stderr_path),
+            took: start.elapsed(),
         };
-        let _ = (fs::remove_file(out), fs::remove_file(err));
-        finished
+        let _ = (fs::remove_file(stdout_path), fs::remove_file(stderr_path));
+        output
     }
 
-    /// The fleet as the first agent that answers sees it. Tests ask for it again and again until something has happened, so
-    /// this process calls itself: to start the command each time would take half of the machine.
+    /// Returns the fleet status from the first agent that responds.
+    ///
+    /// This calls the gRPC API directly. Tests poll the status, and spawning the CLI each time would use half of the
+    /// host's CPU.
     ///
     /// # Errors
-    /// Why none answers.
+    /// Returns the error of each endpoint if none responds.
     pub fn status(&self) -> Result<v1::FleetStatus, String> {
         let identity = self.identity.as_ref().ok_or("no identity was given")?;
         let files = IdentityFiles::from_directory(identity);
         let credentials = Credentials::load(&files).map_err(|error| error.to_string())?;
-        let ask = || runtime().block_on(status(&credentials, &self.endpoints));
+        let fetch = || runtime().block_on(status(&credentials, &self.endpoints));
         match self.namespace {
-            Some(namespace) => namespace.run(ask),
-            None => ask(),
+            Some(namespace) => namespace.run(fetch),
+            None => fetch(),
         }
     }
 
-    /// `apply` of the text `spec` with further `arguments`, with JSON as output.
+    /// Runs `hafleet apply --output json` on the text `spec`, with additional `arguments`.
     pub fn apply(&self, spec: &str, arguments: &[&str]) -> Finished {
         let file = self.scratch.file("spec.yaml", spec);
         let path = file.to_str().expect("path should be UTF-8");
@@ -132,24 +134,24 @@ impl Client<'_> {
     }
 }
 
-/// What the first of `endpoints` that answers says of the fleet.
+/// Returns the fleet status from the first of `endpoints` that responds.
 async fn status(
     credentials: &Credentials,
     endpoints: &[String],
 ) -> Result<v1::FleetStatus, String> {
     let mut failures = String::new();
     for endpoint in endpoints {
-        let asked = async {
+        let request = async {
             let connected = connect(credentials, endpoint, Expected::AnyNode).await;
             let channel = connected.map_err(|error| error.to_string())?.channel;
-            let answer = hafleet_api::client(channel)
+            let response = hafleet_api::client(channel)
                 .get_status(v1::GetStatusRequest {})
                 .await;
-            answer
+            response
                 .map(Response::into_inner)
                 .map_err(|status| status.to_string())
         };
-        match timeout(STATUS_LIMIT, asked).await {
+        match timeout(STATUS_LIMIT, request).await {
             Ok(Ok(status)) => return Ok(status),
             Ok(Err(error)) => failures += &format!("{endpoint}: {error}\n"),
             Err(_) => failures += &format!("{endpoint}: no response within {STATUS_LIMIT:?}\n"),
@@ -158,60 +160,57 @@ async fn status(
     Err(failures)
 }
 
-/// A command that has ended.
+/// The result of a command that has exited.
 #[derive(Debug, Clone)]
 pub struct Finished {
-    /// What was run.
+    /// The command line, for failure messages.
     pub command: String,
-    /// Its exit status; none when a signal ended it.
+    /// The exit status, or `None` if a signal terminated the command.
     pub code: Option<i32>,
-    /// What it printed.
     pub stdout: String,
-    /// What it complained of.
     pub stderr: String,
-    /// How long it ran.
     pub took: Duration,
 }
 
 impl Finished {
-    /// Itself, when it ended with `code`.
+    /// Checks the exit status.
     ///
     /// # Panics
-    /// When it ended otherwise.
+    /// Panics if the exit status is not `code`.
     #[track_caller]
     pub fn expect_code(self, code: i32) -> Self {
         assert_eq!(self.code, Some(code), "{self}");
         self
     }
 
-    /// Itself, when all of `words` are in what it complained of.
+    /// Checks the standard error output.
     ///
     /// # Panics
-    /// When one is not.
+    /// Panics unless it contains all `fragments`.
     #[track_caller]
-    pub fn expect_complaint(self, words: &[&str]) -> Self {
-        for word in words {
+    pub fn expect_complaint(self, fragments: &[&str]) -> Self {
+        for fragment in fragments {
             assert!(
-                self.stderr.contains(word),
-                "{word:?} is not in the stderr of {self}"
+                self.stderr.contains(fragment),
+                "{fragment:?} is not in the stderr of {self}"
             );
         }
         self
     }
 
-    /// Itself, when it ended with `code` and complained of all `words`.
+    /// Checks the exit status and the standard error output.
     ///
     /// # Panics
-    /// When it did not.
+    /// Panics unless the status is `code` and stderr contains all `fragments`.
     #[track_caller]
-    pub fn expect_refusal(self, code: i32, words: &[&str]) -> Self {
-        self.expect_code(code).expect_complaint(words)
+    pub fn expect_refusal(self, code: i32, fragments: &[&str]) -> Self {
+        self.expect_code(code).expect_complaint(fragments)
     }
 
-    /// What it printed, as JSON.
+    /// Parses the standard output as JSON.
     ///
     /// # Panics
-    /// When it is not JSON of that form.
+    /// Panics if the output does not deserialize into `T`.
     #[track_caller]
     pub fn json<T: DeserializeOwned>(&self) -> T {
         serde_json::from_str(&self.stdout).unwrap_or_else(|error| panic!("{error} in {self}"))
@@ -225,11 +224,11 @@ impl fmt::Display for Finished {
             code,
             stdout,
             stderr,
-            took,
+            took: elapsed,
         } = self;
         write!(
             f,
-            "{command}\nexited with {code:?} after {took:?}\n--- stdout\n{stdout}\n--- stderr\n{stderr}"
+            "{command}\nexited with {code:?} after {elapsed:?}\n--- stdout\n{stdout}\n--- stderr\n{stderr}"
         )
     }
 }

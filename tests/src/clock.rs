@@ -1,8 +1,7 @@
-//! A wall clock of an agent's own, which can be set while the agent runs.
+//! A per-agent wall clock that tests can shift while the agent runs.
 //!
-//! libfaketime stands between the process and the C library's clock calls, through which Rust and HAProxy ask for the
-//! time. The monotonic clock stays the machine's, as it does when somebody sets a real clock; a time namespace can do
-//! only the opposite.
+//! libfaketime intercepts the libc clock functions that Rust and HAProxy call. The monotonic clock is unaffected, as it
+//! is when a real clock is stepped. A time namespace is no alternative, because it can shift only the monotonic clocks.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,51 +9,50 @@ use std::path::{Path, PathBuf};
 
 use crate::agent::Settings;
 
-/// Where Debian and Ubuntu have the library, by architecture.
+/// The paths of libfaketime on Debian and Ubuntu, by architecture.
 const LIBRARIES: [&str; 2] = [
     "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1",
     "/usr/lib/aarch64-linux-gnu/faketime/libfaketimeMT.so.1",
 ];
-/// The file in an agent's home that says how far its clock is from the machine's.
+/// The file in an agent's home directory that contains its offset from the host's clock.
 const FILE: &str = "clock";
 
-/// Gives the agent of `settings` such a clock, which shows the machine's time as yet. Its HAProxy has it too.
+/// Gives the agent and its HAProxy a fake clock, initially with no offset.
 pub fn give(settings: &mut Settings) {
     let environment = showing(&file(settings), 0);
     settings.environment.extend(environment);
 }
 
-/// The environment of a process with such a clock, which is so many seconds before or after the machine's as `file` says:
-/// `seconds` at first.
+/// Writes the offset `seconds` to `file`, and returns the environment for a process whose clock follows that file.
 pub fn showing(file: &Path, seconds: i64) -> BTreeMap<String, String> {
     write(file, seconds);
     following(file)
 }
 
-/// The environment of a process with such a clock, which knows the file by the name `file`.
+/// Returns the environment for a process that reads its clock offset from `file`, a path as that process sees it.
 pub fn following(file: &Path) -> BTreeMap<String, String> {
     let library = LIBRARIES.iter().find(|path| Path::new(path).exists());
     let library = library.expect("libfaketime should be installed; run `make test-deps`");
-    let told = [
+    let variables = [
         ("LD_PRELOAD", (*library).to_owned()),
         ("FAKETIME_TIMESTAMP_FILE", file.display().to_string()),
         ("FAKETIME_NO_CACHE", "1".to_owned()),
         ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
     ];
-    told.map(|(name, value)| (name.to_owned(), value)).into()
+    variables.map(|(name, value)| (name.to_owned(), value)).into()
 }
 
-/// Sets it so many seconds before or after the machine's.
+/// Sets the agent's clock to `seconds` ahead of the host's clock, or behind it if negative.
 pub fn set(settings: &Settings, seconds: i64) {
     write(&file(settings), seconds);
 }
 
-/// Sets all clocks that follow `file` so many seconds before or after the machine's.
+/// Sets the offset of all clocks that follow `file`.
 pub fn write(file: &Path, seconds: i64) {
-    let new = file.with_extension("new");
-    // Whoever reads it meanwhile sees the old or the new one.
-    fs::write(&new, format!("{seconds:+}\n")).expect("clock offset file should be writable");
-    fs::rename(&new, file).expect("clock offset file should be writable");
+    let temporary = file.with_extension("new");
+    // Replace the file atomically, because processes read it concurrently.
+    fs::write(&temporary, format!("{seconds:+}\n")).expect("clock offset file should be writable");
+    fs::rename(&temporary, file).expect("clock offset file should be writable");
 }
 
 fn file(settings: &Settings) -> PathBuf {

@@ -1,22 +1,22 @@
-//! A day's changes of a fleet that serves 60 services: what deployments, autoscalers and people do to its spec.
+//! A day's worth of spec changes to a fleet with 60 services, as deployments, autoscalers and operators would make
+//! them.
 //!
-//! A seed decides, so that each day is the same and versions can be compared by it. Of 100 changes about 57 replace, add or
-//! remove servers, 15 are weights, 12 routes, 8 limits, 7 services that come or go, and one is a timeout.
+//! The seed is fixed, so that versions can be compared on the same sequence. About 57% of the changes replace, add or
+//! remove a server, 15% change a weight, 12% a route, 8% a limit, 7% add or remove a service, and 1% change a timeout.
 
 use std::fmt::Write as _;
 
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-/// How many there are.
+/// The number of changes in a day.
 pub const CHANGES: usize = 500;
 
 const SEED: u64 = 20_261_223;
 const SERVICES: usize = 60;
-/// Fewer servers than this no service has.
 const FEWEST: usize = 2;
 
-/// What services have of their own, besides servers.
+/// The combinations of backend settings that services share.
 const KINDS: [&str; 5] = [
     "health_check: {type: http, path: /healthz}",
     "health_check: {type: http, path: /status}, balance: leastconn, timeouts: {server: 60s}",
@@ -25,17 +25,16 @@ const KINDS: [&str; 5] = [
     "balance: random",
 ];
 
-/// A fleet's spec in the course of the day. As an iterator it makes one change after the other, and says what each was.
+/// A spec that evolves over the day. Each iteration applies one change and yields its description.
 #[derive(Debug)]
 pub struct Day {
     random: StdRng,
     services: Vec<Service>,
-    /// How many services and servers there have been.
+    /// The last ID given to a service or server.
     named: u32,
     made: usize,
-    /// Most connections to the frontend.
     limit: u32,
-    /// The frontend's timeout, in seconds.
+    /// The frontend's client timeout.
     timeout: u32,
 }
 
@@ -44,9 +43,8 @@ struct Service {
     name: String,
     settings: String,
     servers: Vec<Server>,
-    /// Paths that have a route of their own.
+    /// The numbers of the `/v<N>` path prefixes that have their own route.
     paths: Vec<u32>,
-    /// Most connections to each of its servers.
     limit: Option<u32>,
 }
 
@@ -57,7 +55,7 @@ struct Server {
 }
 
 impl Day {
-    /// The morning.
+    /// Returns the spec at the start of the day.
     pub fn begins() -> Self {
         let mut day = Self {
             random: StdRng::seed_from_u64(SEED),
@@ -67,13 +65,13 @@ impl Day {
             limit: 5_000,
             timeout: 30,
         };
-        for kind in KINDS.iter().cycle().take(SERVICES) {
-            day.add_service((*kind).to_owned());
+        for profile in KINDS.iter().cycle().take(SERVICES) {
+            day.add_service((*profile).to_owned());
         }
         day
     }
 
-    /// The spec as it is by now.
+    /// Renders the current spec as YAML.
     pub fn spec(&self) -> String {
         let mut text = format!(
             "version: 1\nglobal: {{maxconn: 8000}}\nfrontends:\n- name: web\n  binds: [{{address: node, port: 8080}}]\n  \
@@ -112,9 +110,9 @@ impl Day {
     }
 
     fn server(&mut self) -> Server {
-        let number = self.number();
+        let id = self.number();
         Server {
-            number,
+            number: id,
             weight: 100,
         }
     }
@@ -132,16 +130,16 @@ impl Day {
         });
     }
 
-    /// Makes the change that `drawn` of 100 stands for.
-    fn change(&mut self, drawn: u32) -> &'static str {
-        let at = self.random.random_range(0..self.services.len());
+    /// Applies the change selected by `roll`, a number below 100, and returns its description.
+    fn change(&mut self, roll: u32) -> &'static str {
+        let service_index = self.random.random_range(0..self.services.len());
         let amount = self.random.random_range(1..100);
         let server = self.server();
-        let service = &mut self.services[at];
-        let one = amount as usize % service.servers.len();
-        match drawn {
+        let service = &mut self.services[service_index];
+        let server_index = amount as usize % service.servers.len();
+        match roll {
             0..32 => {
-                service.servers.remove(one);
+                service.servers.remove(server_index);
                 service.servers.push(server);
                 "a server replaced"
             }
@@ -150,11 +148,11 @@ impl Day {
                 "a server more"
             }
             46..57 if service.servers.len() > FEWEST => {
-                service.servers.remove(one);
+                service.servers.remove(server_index);
                 "a server less"
             }
             46..72 => {
-                service.servers[one].weight = amount;
+                service.servers[server_index].weight = amount;
                 "a weight"
             }
             72..84 => {
@@ -173,14 +171,14 @@ impl Day {
                 "a limit of the frontend"
             }
             92..97 => {
-                let kind = KINDS[amount as usize % KINDS.len()];
-                let is_like_others = amount > 10;
-                let own = format!("health_check: {{type: http, path: /up/{amount}}}");
-                self.add_service(if is_like_others { kind.to_owned() } else { own });
+                let profile = KINDS[amount as usize % KINDS.len()];
+                let uses_profile = amount > 10;
+                let custom = format!("health_check: {{type: http, path: /up/{amount}}}");
+                self.add_service(if uses_profile { profile.to_owned() } else { custom });
                 "a service more"
             }
             97..99 => {
-                self.services.remove(at);
+                self.services.remove(service_index);
                 "a service less"
             }
             _ => {
@@ -196,7 +194,7 @@ impl Iterator for Day {
 
     fn next(&mut self) -> Option<&'static str> {
         self.made += 1;
-        let drawn = self.random.random_range(0..100);
-        (self.made <= CHANGES).then(|| self.change(drawn))
+        let roll = self.random.random_range(0..100);
+        (self.made <= CHANGES).then(|| self.change(roll))
     }
 }

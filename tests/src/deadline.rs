@@ -1,39 +1,39 @@
-//! Waiting for a condition, never for a time.
+//! Polling with timeouts, so that tests wait for conditions instead of sleeping.
 
 use std::fmt::Display;
 use std::time::{Duration, Instant};
 
-/// How often a condition is looked at.
+/// The shortest delay between two checks of a condition.
 pub const POLL: Duration = Duration::from_millis(25);
 
-/// Asks `probe` again and again until it gives a value, and returns that.
+/// Calls `probe` until it succeeds, and returns its value.
 ///
 /// # Panics
-/// When it has not within `limit`; the message has `what` and the last reason that `probe` gave.
+/// Panics after `timeout`, with `description` and the probe's last error.
 pub fn wait_for<T, E: Display>(
-    what: &str,
-    limit: Duration,
+    description: &str,
+    timeout: Duration,
     mut probe: impl FnMut() -> Result<T, E>,
 ) -> T {
-    let begun = Instant::now();
+    let start = Instant::now();
     loop {
         match probe() {
             Ok(value) => return value,
-            Err(reason) if begun.elapsed() >= limit => {
-                panic!("{what}: timed out after {limit:?}: {reason}")
+            Err(reason) if start.elapsed() >= timeout => {
+                panic!("{description}: timed out after {timeout:?}: {reason}")
             }
-            // What takes long is looked at less often.
-            Err(_) => sleep((begun.elapsed() / 20).clamp(POLL, 10 * POLL)),
+            // Back off as the wait gets longer.
+            Err(_) => sleep((start.elapsed() / 20).clamp(POLL, 10 * POLL)),
         }
     }
 }
 
-/// Waits until `condition` holds.
+/// Waits until `condition` is true.
 ///
 /// # Panics
-/// When it has not within `limit`.
-pub fn wait_until(what: &str, limit: Duration, mut condition: impl FnMut() -> bool) {
-    wait_for(what, limit, || {
+/// Panics after `timeout`.
+pub fn wait_until(description: &str, timeout: Duration, mut condition: impl FnMut() -> bool) {
+    wait_for(description, timeout, || {
         if condition() {
             Ok(())
         } else {
@@ -42,29 +42,29 @@ pub fn wait_until(what: &str, limit: Duration, mut condition: impl FnMut() -> bo
     });
 }
 
-/// How long a fault lasts: `full`, as users may see it, where `HAFLEET_LONG` is set (`make test-long`), and `short`
-/// otherwise.
+/// Returns the realistic duration `full` under `make test-long`, and `short` otherwise.
 pub fn lasting(short: Duration, full: Duration) -> Duration {
     if is_long() { full } else { short }
 }
 
-/// Whether tests may take as long as what they try (`make test-long`).
+/// Returns whether `HAFLEET_LONG` is set (`make test-long`), in which case faults last as long as they would in
+/// production.
 pub fn is_long() -> bool {
     std::env::var_os("HAFLEET_LONG").is_some()
 }
 
-/// Waits until a fault that began at `begun` has lasted for `length`, and looks at `holds` meanwhile.
+/// Calls `check` repeatedly until `duration` has elapsed since `start`.
 ///
 /// # Panics
-/// When `holds` does.
-pub fn while_it_lasts(begun: Instant, length: Duration, mut holds: impl FnMut()) {
-    while begun.elapsed() < length {
-        holds();
+/// Propagates a panic from `check`.
+pub fn while_it_lasts(start: Instant, duration: Duration, mut check: impl FnMut()) {
+    while start.elapsed() < duration {
+        check();
         pause();
     }
 }
 
-/// Lets others run until the next look.
+/// Sleeps for one poll interval.
 pub(crate) fn pause() {
     sleep(POLL);
 }

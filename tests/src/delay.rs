@@ -1,7 +1,7 @@
-//! A path between two namespaces on which every packet takes its time, and some are lost.
+//! A link between two namespaces that adds latency, jitter and packet loss.
 //!
-//! Each end has a tun device; what one end sends, this process reads, keeps for the delay, and hands to the other end.
-//! Nothing is reordered. A kernel can do the same with `netem`, where it was built with it.
+//! Each end has a TUN device. This process reads packets from one device, queues them for the delay, and writes them to
+//! the other device in their original order. This replaces `netem`, which not every kernel has.
 
 use std::collections::VecDeque;
 use std::io::ErrorKind;
@@ -18,23 +18,21 @@ use tun_rs::{DeviceBuilder, SyncDevice};
 
 use crate::namespace::{Namespace, ip};
 
-/// What the names of the devices begin with; a number of its own for each path follows.
+/// The prefix of device names, which is followed by a number that is unique to the link.
 const DEVICE: &str = "far";
-/// Packets that may wait in a device until they are read.
+/// The number of unread packets that a device can queue.
 const QUEUE: &str = "10000";
-/// How often a path without traffic looks whether it was dropped.
+/// How often an idle link checks whether it has been dropped.
 const LOOK: Duration = Duration::from_millis(50);
-/// The largest packet.
 const MTU: u16 = 1500;
 
-/// How far apart two ends are.
+/// The latency and loss of a link.
 #[derive(Debug, Clone, Copy)]
 pub struct Distance {
-    /// How long a packet takes at least, in either direction.
+    /// The minimum one-way delay, in each direction.
     pub delay: Duration,
-    /// How much longer by chance, at most.
+    /// The maximum random addition to `delay`.
     pub jitter: Duration,
-    /// How many of a hundred packets are lost.
     pub lost: u8,
 }
 
@@ -48,7 +46,7 @@ impl From<Duration> for Distance {
     }
 }
 
-/// A path that goes when it is dropped.
+/// An emulated link, which is removed on drop.
 #[derive(Debug)]
 pub struct DelayedPath {
     stop: Arc<AtomicBool>,
@@ -56,32 +54,32 @@ pub struct DelayedPath {
 }
 
 impl DelayedPath {
-    /// What two namespaces, each with its address, send each other by whatever way they have, takes this path instead until
-    /// it is dropped. Connections stay as they are.
+    /// Routes the traffic between two addresses, each given with its namespace, through a new link. Established
+    /// connections survive.
     pub fn detour(
-        one: (&Namespace, Ipv4Addr),
-        other: (&Namespace, Ipv4Addr),
-        distance: impl Into<Distance>,
+        first: (&Namespace, Ipv4Addr),
+        second: (&Namespace, Ipv4Addr),
+        conditions: impl Into<Distance>,
     ) -> Self {
         let name = new_name();
-        let ends = [one.0, other.0].map(|namespace| device(namespace, &name));
-        for ((namespace, own), to) in [(one, other.1), (other, one.1)] {
-            let (to, own) = (format!("{to}/32"), own.to_string());
-            let route = ["route", "add", &to, "dev", &name, "src", &own];
+        let devices = [first.0, second.0].map(|namespace| device(namespace, &name));
+        for ((namespace, source), destination) in [(first, second.1), (second, first.1)] {
+            let (destination, source) = (format!("{destination}/32"), source.to_string());
+            let route = ["route", "add", &destination, "dev", &name, "src", &source];
             ip(&[&["-n", namespace.name()][..], &route].concat());
         }
-        Self::carrying(ends, distance.into())
+        Self::carrying(devices, conditions.into())
     }
 
-    fn carrying([one, other]: [Arc<SyncDevice>; 2], distance: Distance) -> Self {
+    fn carrying([first, second]: [Arc<SyncDevice>; 2], conditions: Distance) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        let carriers = [(&one, &other), (&other, &one)].map(|(from, to)| {
+        let forwarders = [(&first, &second), (&second, &first)].map(|(from, to)| {
             let (from, to, stop) = (Arc::clone(from), Arc::clone(to), Arc::clone(&stop));
-            thread::spawn(move || carry(&from, &to, distance, &stop))
+            thread::spawn(move || carry(&from, &to, conditions, &stop))
         });
         Self {
             stop,
-            carriers: carriers.into(),
+            carriers: forwarders.into(),
         }
     }
 }
@@ -89,8 +87,8 @@ impl DelayedPath {
 impl Drop for DelayedPath {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
-        for carrier in self.carriers.drain(..) {
-            let _ = carrier.join();
+        for forwarder in self.carriers.drain(..) {
+            let _ = forwarder.join();
         }
     }
 }
@@ -100,54 +98,54 @@ fn new_name() -> String {
     format!("{DEVICE}{}", PATHS.fetch_add(1, Ordering::Relaxed))
 }
 
-fn device(namespace: &Namespace, called: &str) -> Arc<SyncDevice> {
-    let device = namespace.run(|| DeviceBuilder::new().name(called).mtu(MTU).build_sync());
+fn device(namespace: &Namespace, device_name: &str) -> Arc<SyncDevice> {
+    let device = namespace.run(|| DeviceBuilder::new().name(device_name).mtu(MTU).build_sync());
     let device = device.unwrap_or_else(|error| panic!("cannot create a TUN device: {error}"));
     device
         .set_nonblocking(true)
         .expect("device should support non-blocking mode");
-    let name = namespace.name();
-    ip(&["-n", name, "link", "set", called, "txqueuelen", QUEUE, "up"]);
+    let namespace_name = namespace.name();
+    ip(&["-n", namespace_name, "link", "set", device_name, "txqueuelen", QUEUE, "up"]);
     Arc::new(device)
 }
 
-/// Carries packets until it is stopped.
-fn carry(from: &SyncDevice, to: &SyncDevice, distance: Distance, stop: &AtomicBool) {
-    let mut under_way: VecDeque<(Instant, Vec<u8>)> = VecDeque::new();
+/// Forwards packets in one direction until `stop` is set.
+fn carry(from: &SyncDevice, to: &SyncDevice, conditions: Distance, stop: &AtomicBool) {
+    let mut in_flight: VecDeque<(Instant, Vec<u8>)> = VecDeque::new();
     let mut buffer = [0; MTU as usize];
     let mut rng = rand::rng();
     while !stop.load(Ordering::Relaxed) {
-        let due = under_way.front().map(|(due, _)| *due);
+        let due = in_flight.front().map(|(due, _)| *due);
         wait(from, due);
         loop {
             match from.recv(&mut buffer) {
-                Ok(_) if rng.random_range(0..100) < distance.lost => {}
+                Ok(_) if rng.random_range(0..100) < conditions.lost => {}
                 Ok(length) => {
                     let due =
-                        Instant::now() + distance.delay + distance.jitter.mul_f64(rng.random());
-                    // None overtakes another.
-                    let due = under_way.back().map_or(due, |(last, _)| due.max(*last));
-                    under_way.push_back((due, buffer[..length].to_vec()));
+                        Instant::now() + conditions.delay + conditions.jitter.mul_f64(rng.random());
+                    // Jitter must not reorder packets.
+                    let due = in_flight.back().map_or(due, |(last, _)| due.max(*last));
+                    in_flight.push_back((due, buffer[..length].to_vec()));
                 }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(_) => break,
             }
         }
         let now = Instant::now();
-        while let Some((_, packet)) = under_way.pop_front_if(|(due, _)| *due <= now) {
-            // The other end may be going; a path gives no receipts.
+        while let Some((_, packet)) = in_flight.pop_front_if(|(due, _)| *due <= now) {
+            // The other end may be shutting down, and delivery is best effort.
             let _ = to.send(&packet);
         }
     }
 }
 
-/// Waits until there is something to read, or it is `due`.
+/// Waits until the device is readable or the next packet is `due`.
 fn wait(device: &SyncDevice, due: Option<Instant>) {
-    let left = due.map_or(LOOK, |due| {
+    let timeout = due.map_or(LOOK, |due| {
         due.saturating_duration_since(Instant::now()).min(LOOK)
     });
-    let left = Timespec::try_from(left).expect("timeout should fit in a timespec");
-    let mut waited = [PollFd::from_borrowed_fd(device.as_fd(), PollFlags::IN)];
-    // A signal ends the wait early, which does no harm.
-    let _ = poll(&mut waited, Some(&left));
+    let timeout = Timespec::try_from(timeout).expect("timeout should fit in a timespec");
+    let mut poll_fds = [PollFd::from_borrowed_fd(device.as_fd(), PollFlags::IN)];
+    // A signal may interrupt the wait, which is harmless.
+    let _ = poll(&mut poll_fds, Some(&timeout));
 }

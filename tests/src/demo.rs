@@ -1,4 +1,4 @@
-//! A demo under test, in a namespace of its own: its addresses are fixed, so each gets a loopback for itself.
+//! Runs `hafleet demo`. The demo uses fixed loopback addresses, so each instance gets its own namespace.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -16,17 +16,18 @@ use crate::request::ask_from;
 use crate::scratch::Scratch;
 use crate::spec::TRAFFIC_PORT;
 
-/// How long a demo may take to be ready, or to end.
+/// The time allowed for the demo to become ready or to exit.
 const LIMIT: Duration = Duration::from_secs(90);
 
-/// Directories that a program might write to without being told, and the variables that name them.
+/// Environment variables that name directories which the demo must not write to, each with the scratch directory that
+/// it is set to.
 const TEMPTATIONS: [(&str, &str); 3] = [
     ("HOME", "home"),
     ("TMPDIR", "tmp"),
     ("XDG_RUNTIME_DIR", "run"),
 ];
 
-/// A demo under way, with directories that begin empty.
+/// A running demo, whose directories are initially empty.
 #[derive(Debug)]
 pub struct Demo {
     child: Child,
@@ -37,7 +38,7 @@ pub struct Demo {
 }
 
 impl Demo {
-    /// Runs `program demo --dir DIR` with `arguments`, as `adjust` changes the command.
+    /// Runs `program demo --dir DIR` with `arguments`, after `adjust` has modified the command.
     pub fn start(
         program: &Path,
         scratch: Scratch,
@@ -57,8 +58,8 @@ impl Demo {
         adjust: impl FnOnce(&mut Command),
     ) -> Self {
         let namespace = Namespace::new("demo");
-        let (said, dir) = (scratch.new_path("said"), scratch.directory("demo"));
-        let file = fs::File::create(&said).expect("file should be writable");
+        let (output_path, dir) = (scratch.new_path("said"), scratch.directory("demo"));
+        let file = fs::File::create(&output_path).expect("file should be writable");
         for (name, directory) in TEMPTATIONS {
             command.env(name, scratch.directory(directory));
         }
@@ -72,24 +73,23 @@ impl Demo {
         let child = namespace.spawn(&mut command);
         Self {
             child,
-            said,
+            said: output_path,
             dir,
             namespace,
             scratch,
         }
     }
 
-    /// The namespace that it runs in.
     pub fn namespace(&self) -> &Namespace {
         &self.namespace
     }
 
-    /// Where it keeps everything.
+    /// Returns the directory passed as `--dir`.
     pub fn directory(&self) -> &Path {
         &self.dir
     }
 
-    /// The command line of its administrator, who knows the agent at `endpoint`.
+    /// Returns a CLI client with the demo's admin identity that connects to `endpoint`.
     pub fn client(&self, endpoint: &str) -> Client<'_> {
         Client {
             namespace: Some(&self.namespace),
@@ -99,47 +99,46 @@ impl Demo {
         }
     }
 
-    /// What it has printed.
+    /// Returns the combined stdout and stderr so far.
     pub fn said(&self) -> String {
         fs::read_to_string(&self.said).unwrap_or_default()
     }
 
-    /// Waits for the line that says so.
+    /// Waits for the line `fleet ready`.
     pub fn wait_ready(&self) {
         wait_for("the demo is ready", LIMIT, || {
-            let said = self.said();
-            if said.lines().any(|line| line.trim() == "fleet ready") {
+            let output = self.said();
+            if output.lines().any(|line| line.trim() == "fleet ready") {
                 Ok(())
             } else {
-                Err(said)
+                Err(output)
             }
         });
     }
 
-    /// Asserts that its load balancer on `127.0.0.<node>` answers.
+    /// Asserts that the load balancer on `127.0.0.<node>` responds.
     pub fn assert_serves(&self, node: u8) {
         let address = SocketAddr::from(([127, 0, 0, node], TRAFFIC_PORT));
-        let answer = ask_from(&self.namespace, address, Duration::from_secs(5));
+        let response = ask_from(&self.namespace, address, Duration::from_secs(5));
         assert!(
-            answer.is_ok(),
-            "127.0.0.{node}: {answer:?}\n{}",
+            response.is_ok(),
+            "127.0.0.{node}: {response:?}\n{}",
             self.said()
         );
     }
 
-    /// The id of its process.
     pub fn process(&self) -> u32 {
         self.child.id()
     }
 
-    /// Ctrl-C.
+    /// Sends SIGINT, like Ctrl-C.
     pub fn interrupt(&self) {
         Process::find(self.process())
             .expect("demo should be running")
             .signal(Signal::INT);
     }
 
-    /// Waits for its end, and that it was a good one.
+    /// Waits for the demo to exit, and asserts that it succeeded.
     pub fn end(&mut self) {
         let status = wait_for("the demo exits", LIMIT, || {
             self.child
@@ -150,7 +149,7 @@ impl Demo {
         assert!(status.success(), "{status}: {}", self.said());
     }
 
-    /// No process, no firewall rule, and no file outside of its directory.
+    /// Asserts that no process, firewall rule or file outside the demo's directory remains.
     pub fn assert_left_nothing(&self) {
         assert_eq!(self.namespace.processes(), [], "{}", self.said());
         let rules = self
@@ -162,8 +161,8 @@ impl Demo {
         );
         for directory in ["home", "tmp", "run", "here"] {
             let path = self.scratch.directory(directory);
-            let found: Vec<_> = fs::read_dir(path).expect("directory should be accessible").flatten().collect();
-            assert!(found.is_empty(), "{found:?}");
+            let entries: Vec<_> = fs::read_dir(path).expect("directory should be accessible").flatten().collect();
+            assert!(entries.is_empty(), "{entries:?}");
         }
     }
 }

@@ -1,7 +1,7 @@
-//! A small disk of a directory's own, which can be full, read-only or broken.
+//! Small file systems that tests can fill, make read-only, break or freeze.
 //!
-//! It is in memory, or a file system in a file where it has to break as those on real disks do. A path that is given to
-//! more than one function here has to be the same text each time.
+//! A disk is a tmpfs, or ext4 on a loop device if it must fail like a real disk. Callers must spell the path of a disk
+//! identically in every call.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};
@@ -10,17 +10,17 @@ use std::process::{Command, Output};
 
 use crate::scratch::Scratch;
 
-/// The file that takes what is left of a full disk.
+/// The file that occupies the free space of a full disk.
 const FILLER: &str = "filler";
 
-/// A disk that goes when it is dropped, whoever has files on it open.
+/// A mounted file system. It is unmounted on drop, even if files are still open.
 #[derive(Debug)]
 pub struct Disk {
     directory: PathBuf,
 }
 
 impl Disk {
-    /// A disk of so many MiB over `directory`.
+    /// Mounts a tmpfs of the given size on `directory`.
     pub fn mount(directory: &Path, mebibytes: u32) -> Self {
         fs::create_dir_all(directory).expect("mount point should be created");
         let size = format!("size={mebibytes}m,mode=0750");
@@ -31,28 +31,28 @@ impl Disk {
     }
 }
 
-/// Whether this machine mounts file systems that are in files. Says so when it does not, as in most containers.
+/// Returns whether this host can mount loop devices, which most containers cannot. Prints a skip notice if not.
 pub fn can_mount_files() -> bool {
     let scratch = Scratch::new();
-    let place = scratch.directory("disk");
-    make_file_system(&place, 4);
-    let output = mount_file(&place);
+    let mount_point = scratch.directory("disk");
+    make_file_system(&mount_point, 4);
+    let output = mount_file(&mount_point);
     let can_mount = output.status.success();
     if can_mount {
-        unmount(&place);
+        unmount(&mount_point);
     } else {
-        let said = String::from_utf8_lossy(&output.stderr);
+        let stderr = String::from_utf8_lossy(&output.stderr);
         eprintln!(
             "skipped: this host cannot mount loop devices: {}",
-            said.trim()
+            stderr.trim()
         );
     }
     can_mount
 }
 
 impl Disk {
-    /// A disk of so many MiB over `directory` with a file system that takes itself to be read-only once it has failed. It
-    /// is in a file beside the directory.
+    /// Mounts an ext4 file system on `directory` that becomes read-only after an error. Its image file is next to the
+    /// directory.
     pub fn mount_breakable(directory: &Path, mebibytes: u32) -> Self {
         fs::create_dir_all(directory).expect("mount point should be created");
         make_file_system(directory, mebibytes);
@@ -64,14 +64,13 @@ impl Disk {
     }
 }
 
-/// The file system of `directory`, which [`Disk::mount_breakable`] made, has met an error that it does not recover from:
-/// from now on the kernel refuses every write, to files that are open too.
+/// Simulates a fatal error of a file system from [`Disk::mount_breakable`]. The kernel then rejects all writes, even to
+/// open files.
 pub fn break_down(directory: &Path) {
     run("mount", &["-o", "remount,abort"], directory);
 }
 
-/// Undoes [`break_down`]: the file system is mounted anew, as it is after such an error, from a copy. Whoever has files of
-/// before open keeps them, and still cannot write them.
+/// Undoes [`abort_file_system`] by mounting a copy of the image. Files that were already open remain unwritable.
 pub fn repair(directory: &Path) {
     unmount(directory);
     let (image, copy) = (image(directory), directory.with_extension("copy"));
@@ -106,19 +105,19 @@ impl Drop for Disk {
     }
 }
 
-/// Takes all that is free on the disk of `directory`, and returns how many bytes that was.
+/// Uses up all free space on the disk at `directory`, and returns the number of bytes written.
 pub fn fill(directory: &Path) -> u64 {
     let mut filler = File::create(directory.join(FILLER)).expect("filler file should be created");
-    let mut taken = 0;
+    let mut written = 0;
     let mut block = vec![b'x'; 64 * 1024];
     while !block.is_empty() {
         match filler.write(&block) {
-            Ok(length) => taken += length as u64,
+            Ok(length) => written += length as u64,
             Err(error) if error.kind() == ErrorKind::StorageFull => block.truncate(block.len() / 2),
             Err(error) => panic!("filling {}: {error}", directory.display()),
         }
     }
-    taken
+    written
 }
 
 /// Undoes [`fill`].
@@ -126,33 +125,32 @@ pub fn empty(directory: &Path) {
     fs::remove_file(directory.join(FILLER)).expect("filler file should be removable");
 }
 
-/// Nothing can be created, changed or removed in `directory` from now on. Files that are open for writing stay so: the
-/// kernel refuses to take that away.
+/// Makes `directory` read-only. The kernel keeps files writable that are already open for writing.
 pub fn forbid_writing(directory: &Path) {
     let path = directory.to_str().expect("path should be UTF-8");
     run("mount", &["--bind", path], directory);
     run("mount", &["-o", "remount,bind,ro"], directory);
 }
 
-/// Undoes [`forbid_writing`].
+/// Undoes [`make_read_only`].
 pub fn allow_writing(directory: &Path) {
     unmount(directory);
 }
 
-/// Unmounts all that is mounted below `directory`, the last first.
+/// Unmounts everything below `directory`, in reverse mount order.
 pub(crate) fn unmount_below(directory: &Path) {
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-    let places = mounts.lines().filter_map(|line| line.split(' ').nth(1));
-    let below: Vec<_> = places
+    let mount_points = mounts.lines().filter_map(|line| line.split(' ').nth(1));
+    let below: Vec<_> = mount_points
         .map(Path::new)
-        .filter(|place| place.starts_with(directory))
+        .filter(|mount_point| mount_point.starts_with(directory))
         .collect();
     below.into_iter().rev().for_each(unmount);
 }
 
-/// Whoever still has files open there keeps them, as of a disk that was pulled out.
+/// Unmounts lazily, so that processes keep their open files, as when a disk is unplugged.
 fn unmount(directory: &Path) {
-    // Another test may be removing it as well.
+    // Another test may be unmounting it concurrently.
     let _ = Command::new("umount").arg("--lazy").arg(directory).output();
 }
 
@@ -170,11 +168,11 @@ fn run(program: &str, arguments: &[&str], directory: &Path) {
     );
 }
 
-/// A disk that takes no writes and says nothing, until this is dropped.
+/// A guard that blocks all writes to a disk until it is dropped.
 #[derive(Debug)]
 pub struct Hanging(PathBuf);
 
-/// Has the disk of `directory`, which [`Disk::mount_breakable`] made, hang.
+/// Freezes a file system from [`Disk::mount_breakable`].
 pub fn hang(directory: &Path) -> Hanging {
     run("fsfreeze", &["--freeze"], directory);
     Hanging(directory.to_owned())

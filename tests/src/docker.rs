@@ -1,6 +1,6 @@
-//! A real Docker engine in a namespace, with an image that holds one small server.
+//! A real Docker daemon in a network namespace, with an image that contains a minimal HTTP server.
 //!
-//! The engine shares the network of its namespace, and has processes and mounts of its own: what it leaves goes with them.
+//! The daemon has its own PID and mount namespaces, so its processes and mounts disappear with it.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};
@@ -12,12 +12,11 @@ use crate::deadline::wait_for;
 use crate::namespace::Namespace;
 use crate::scratch::Scratch;
 
-/// The network of its containers, which nobody but their host is in.
+/// The containers' subnet, which is reachable only from their host.
 pub const CONTAINERS: &str = "172.31.251.0/24";
-/// The engine's own address in it.
 const BRIDGE: &str = "172.31.251.1/24";
 
-/// Answers every request on port 80 with its first argument.
+/// A C program that responds to every request on port 80 with its first argument.
 const SERVER: &str = r#"
 #include <netinet/in.h>
 #include <stdio.h>
@@ -39,28 +38,28 @@ int main(int count, char **words) {
 }
 "#;
 
-/// A running engine. It goes when it is dropped, with its containers.
+/// A running Docker daemon. Dropping it removes the daemon and its containers.
 pub struct Docker {
     home: Scratch,
-    /// Whose first child is the first process of the engine's namespaces.
+    /// The `unshare` process, whose child is PID 1 of the daemon's PID namespace.
     outer: Child,
     first: u32,
     cgroup: String,
 }
 
 impl Docker {
-    /// Starts one in `namespace`.
+    /// Starts a daemon in `namespace`.
     ///
     /// # Errors
-    /// Why there cannot be one on this machine.
+    /// Returns the reason if this host cannot run Docker.
     pub fn start(namespace: &Namespace) -> Result<Self, String> {
         let home = Scratch::new();
         let cgroup = format!("hafleet-{}", namespace.name());
-        let (outer, first) = space(namespace)?;
+        let (unshare, init_pid) = space(namespace)?;
         let docker = Self {
             home,
-            outer,
-            first,
+            outer: unshare,
+            first: init_pid,
             cgroup,
         };
         docker.launch(namespace)?;
@@ -68,36 +67,36 @@ impl Docker {
         Ok(docker)
     }
 
-    /// What `docker.endpoint` of an agent's file should be.
+    /// Returns the value for `docker.endpoint` in `agent.toml`.
     pub fn endpoint(&self) -> String {
         format!("unix://{}", self.path("docker.sock").display())
     }
 
-    /// Starts a container that answers with its name, with these labels.
+    /// Starts a container with `labels` that responds with its name.
     ///
     /// # Panics
-    /// When the engine does not.
+    /// Panics if the container fails to start.
     pub fn run(&self, name: &str, labels: &[&str]) {
         let labels = labels.iter().flat_map(|label| ["--label", label]);
-        let mut words = vec!["run", "--detach", "--name", name];
-        words.extend(labels);
-        words.extend(["server", name]);
-        self.done(&words).expect("container should start");
+        let mut arguments = vec!["run", "--detach", "--name", name];
+        arguments.extend(labels);
+        arguments.extend(["server", name]);
+        self.done(&arguments).expect("container should start");
     }
 
-    /// Kills a container and removes it.
+    /// Kills and removes a container.
     ///
     /// # Panics
-    /// When there is none.
+    /// Panics if the container does not exist.
     pub fn remove(&self, name: &str) {
         let removed = self.done(&["rm", "--force", name]);
         removed.expect("container should be removed");
     }
 
-    /// When the container `name` was started, by the engine's own event.
+    /// Returns the time of the daemon's `start` event for the container `name`.
     ///
     /// # Panics
-    /// When it was not in the last minutes.
+    /// Panics unless the container started exactly once in the last five minutes.
     pub fn started_at(&self, name: &str) -> SystemTime {
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
         let now = now.expect("clock should be after 1970").as_secs_f64();
@@ -127,7 +126,7 @@ impl Docker {
 
     fn launch(&self, namespace: &Namespace) -> Result<(), String> {
         let log = fs::File::create(self.path("log")).map_err(|error| error.to_string())?;
-        let at = |name: &str| self.path(name).display().to_string();
+        let path_of = |name: &str| self.path(name).display().to_string();
         let mut command = Command::new("nsenter");
         command
             .args(["--target", &self.first.to_string(), "--mount", "--pid"])
@@ -135,44 +134,44 @@ impl Docker {
             .args(["--iptables=false", "--ip6tables=false"])
             .arg(format!("--bip={BRIDGE}"))
             .arg(format!("--cgroup-parent=/{}", self.cgroup))
-            .arg(format!("--data-root={}", at("data")))
-            .arg(format!("--exec-root={}", at("exec")))
-            .arg(format!("--pidfile={}", at("pid")))
+            .arg(format!("--data-root={}", path_of("data")))
+            .arg(format!("--exec-root={}", path_of("exec")))
+            .arg(format!("--pidfile={}", path_of("pid")))
             .arg(format!("--host={}", self.endpoint()))
             .stdin(Stdio::null())
             .stdout(log.try_clone().map_err(|error| error.to_string())?)
             .stderr(log);
         let mut daemon = namespace.spawn(&mut command);
-        let limit = Duration::from_secs(40);
-        wait_for("dockerd responds or exits", limit, || {
+        let timeout = Duration::from_secs(40);
+        wait_for("dockerd responds or exits", timeout, || {
             if self.docker(&["version"]).status.success() {
                 return Ok(Ok(()));
             }
-            let ended = daemon.try_wait().map_err(|error| error.to_string())?;
+            let exit_status = daemon.try_wait().map_err(|error| error.to_string())?;
             let log = fs::read_to_string(self.path("log")).unwrap_or_default();
-            let last: Vec<_> = log.lines().rev().take(3).collect();
-            let reason = format!("dockerd failed to start: {}", last.join("; "));
-            match ended {
+            let last_lines: Vec<_> = log.lines().rev().take(3).collect();
+            let reason = format!("dockerd failed to start: {}", last_lines.join("; "));
+            match exit_status {
                 Some(_) => Ok(Err(reason)),
                 None => Err(reason),
             }
         })
         .map(|()| {
-            // It ends with its namespaces at the latest.
+            // The daemon exits no later than its PID namespace is destroyed.
             std::thread::spawn(move || daemon.wait());
         })
     }
 
-    /// Gives the engine the image `server`.
+    /// Builds and imports the image `server`.
     fn import(&self) -> Result<(), String> {
         let source = self.path("server.c");
         fs::write(source, SERVER).map_err(|error| error.to_string())?;
-        for words in [
+        for arguments in [
             &["cc", "-static", "-Os", "-s", "-o", "server", "server.c"][..],
             &["tar", "--create", "--file", "server.tar", "server"],
         ] {
-            let mut command = Command::new(words[0]);
-            command.args(&words[1..]).current_dir(self.home.path());
+            let mut command = Command::new(arguments[0]);
+            command.args(&arguments[1..]).current_dir(self.home.path());
             output(&mut command)?;
         }
         let archive = self.path("server.tar").display().to_string();
@@ -181,18 +180,18 @@ impl Docker {
         Ok(())
     }
 
-    fn done(&self, words: &[&str]) -> Result<String, String> {
-        let output = self.docker(words);
+    fn done(&self, arguments: &[&str]) -> Result<String, String> {
+        let output = self.docker(arguments);
         if output.status.success() {
             return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
         }
-        let errors = String::from_utf8_lossy(&output.stderr);
-        Err(format!("docker {words:?}: {errors}"))
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        Err(format!("docker {arguments:?}: {stderr}"))
     }
 
-    fn docker(&self, words: &[&str]) -> Output {
+    fn docker(&self, arguments: &[&str]) -> Output {
         let mut command = Command::new("docker");
-        command.args(["--host", &self.endpoint()]).args(words);
+        command.args(["--host", &self.endpoint()]).args(arguments);
         command
             .env_remove("DOCKER_CONTEXT")
             .output()
@@ -201,10 +200,10 @@ impl Docker {
 }
 
 impl Drop for Docker {
-    /// With its first process all others of a namespace are killed, and only then does its parent hear of its end.
+    /// Killing PID 1 kills all other processes in its namespace, and `unshare` exits only after they are gone.
     fn drop(&mut self) {
-        let first = self.first.to_string();
-        let _ = Command::new("kill").args(["-9", &first]).status();
+        let init_pid = self.first.to_string();
+        let _ = Command::new("kill").args(["-9", &init_pid]).status();
         let _ = self.outer.wait();
         let root = Path::new("/sys/fs/cgroup");
         for controller in fs::read_dir(root).into_iter().flatten().flatten() {
@@ -214,7 +213,8 @@ impl Drop for Docker {
     }
 }
 
-/// New namespaces for mounts and processes, of whose processes the first waits for those that nobody waits for.
+/// Creates mount and PID namespaces whose PID 1 reaps orphans. Returns the `unshare` process and the host PID of that
+/// init process.
 fn space(namespace: &Namespace) -> Result<(Child, u32), String> {
     for program in ["dockerd", "docker", "nsenter", "unshare", "cc"] {
         let mut which = Command::new("which");
@@ -231,18 +231,18 @@ fn space(namespace: &Namespace) -> Result<(Child, u32), String> {
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::null());
-    let mut outer = namespace.spawn(&mut unshare);
-    let mut said = String::new();
-    let words = outer.stdout.take().expect("stdout should be piped");
-    let _ = BufReader::new(words).read_line(&mut said);
-    let id = outer.id();
+    let mut child = namespace.spawn(&mut unshare);
+    let mut line = String::new();
+    let stdout = child.stdout.take().expect("stdout should be piped");
+    let _ = BufReader::new(stdout).read_line(&mut line);
+    let id = child.id();
     let children = fs::read_to_string(format!("/proc/{id}/task/{id}/children"));
-    let first = children.ok().and_then(|text| text.trim().parse().ok());
-    match first {
-        Some(first) if said.trim() == "ready" => Ok((outer, first)),
+    let init_pid = children.ok().and_then(|text| text.trim().parse().ok());
+    match init_pid {
+        Some(init_pid) if line.trim() == "ready" => Ok((child, init_pid)),
         _ => {
-            let _ = outer.kill();
-            let _ = outer.wait();
+            let _ = child.kill();
+            let _ = child.wait();
             Err("this host cannot create mount and PID namespaces".to_owned())
         }
     }
@@ -252,19 +252,19 @@ fn output(command: &mut Command) -> Result<Output, String> {
     let output = command
         .output()
         .map_err(|error| format!("{command:?}: {error}"))?;
-    let errors = String::from_utf8_lossy(&output.stderr);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     match output.status.success() {
         true => Ok(output),
-        false => Err(format!("{command:?}: {errors}")),
+        false => Err(format!("{command:?}: {stderr}")),
     }
 }
 
-/// Control groups are directories whose files go with them.
-fn remove_group(group: &Path) {
-    for below in fs::read_dir(group).into_iter().flatten().flatten() {
-        if below.file_type().is_ok_and(|kind| kind.is_dir()) {
-            remove_group(&below.path());
+/// Removes a cgroup recursively. Its control files disappear with the directory.
+fn remove_group(cgroup: &Path) {
+    for entry in fs::read_dir(cgroup).into_iter().flatten().flatten() {
+        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            remove_group(&entry.path());
         }
     }
-    let _ = fs::remove_dir(group);
+    let _ = fs::remove_dir(cgroup);
 }

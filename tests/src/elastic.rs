@@ -1,4 +1,4 @@
-//! A fleet whose load balancers are instances of EC2, with Elastic IPs that move between them.
+//! A fleet whose nodes are mock EC2 instances, with Elastic IPs that fail over between them.
 
 use hafleet_api::v1;
 
@@ -6,11 +6,10 @@ use crate::aws::{Cloud, Fault, Gate, REGION, Witness};
 use crate::fleet::PATIENCE;
 use crate::{Fleet, wait_for};
 
-/// The fleet, and EC2 outside. Each agent reaches that by a gate of its own.
+/// A fleet and a mock EC2 in the outside namespace. Each agent reaches EC2 through its own [`FaultProxy`].
 pub struct Elastic {
-    /// The fleet.
     pub fleet: Fleet,
-    /// The allocation ids of its Elastic IPs.
+    /// The allocation IDs of the Elastic IPs.
     pub addresses: Vec<String>,
     cloud: Cloud,
     gates: Vec<Gate>,
@@ -18,35 +17,36 @@ pub struct Elastic {
 }
 
 impl Elastic {
-    /// One of three with so many Elastic IPs, which are nowhere until a spec names them. All nodes have room for all.
+    /// Starts a three-node fleet with `ip_count` Elastic IPs, which stay unassociated until a spec lists them. Every
+    /// node has enough private addresses for all of them.
     ///
     /// # Panics
-    /// When there is no moto, or the fleet does not form.
-    pub fn start(addresses: u32) -> Self {
-        let elastic = Self::prepare(addresses);
-        elastic.start_agents();
-        elastic
+    /// Panics if moto is missing or the fleet does not form.
+    pub fn start(ip_count: u32) -> Self {
+        let fixture = Self::prepare(ip_count);
+        fixture.start_agents();
+        fixture
     }
 
-    /// Starts a fleet whose calls to Route 53 pass a witness, and creates the hosted zone `zone`.
+    /// Like [`Self::start`], but also creates the hosted zone `zone` and records the fleet's Route 53 calls.
     ///
     /// # Panics
-    /// As [`Elastic::start`].
-    pub fn start_with_route53(addresses: u32, zone: &str) -> (Self, Witness) {
-        let mut elastic = Self::prepare(addresses);
-        elastic.add_zone(zone);
-        let outside = elastic.fleet.outside_address().into();
-        let witness = Witness::before(&elastic.cloud.endpoint());
-        let endpoint = elastic
+    /// Panics if moto is missing or the fleet does not form.
+    pub fn start_with_route53(ip_count: u32, zone: &str) -> (Self, Witness) {
+        let mut fixture = Self::prepare(ip_count);
+        fixture.add_zone(zone);
+        let outside = fixture.fleet.outside_address().into();
+        let recorder = Witness::before(&fixture.cloud.endpoint());
+        let endpoint = fixture
             .fleet
             .outside()
-            .run(|| witness.open(Witness::door_at(outside)));
-        for number in elastic.fleet.numbers() {
-            let environment = &mut elastic.fleet.node_mut(number).settings_mut().environment;
+            .run(|| recorder.open(Witness::door_at(outside)));
+        for number in fixture.fleet.numbers() {
+            let environment = &mut fixture.fleet.node_mut(number).settings_mut().environment;
             environment.insert("AWS_ENDPOINT_URL_ROUTE_53".to_owned(), endpoint.clone());
         }
-        elastic.start_agents();
-        (elastic, witness)
+        fixture.start_agents();
+        (fixture, recorder)
     }
 
     fn start_agents(&self) {
@@ -56,46 +56,46 @@ impl Elastic {
         self.fleet.wait_formed();
     }
 
-    fn prepare(addresses: u32) -> Self {
+    fn prepare(ip_count: u32) -> Self {
         let mut fleet = Fleet::builder().prepare();
         let outside = fleet.outside_address();
         let nodes = fleet.numbers();
-        let (cloud, gates, instances, addresses) = fleet.outside().run(|| {
+        let (cloud, proxies, instances, allocation_ids) = fleet.outside().run(|| {
             let cloud = Cloud::start_at(outside.into());
             let group = cloud.add_group("lb");
             let instances = nodes.iter().map(|_| {
                 let instance = cloud.add(&group, &[]);
-                cloud.add_private_addresses(&instance, addresses);
+                cloud.add_private_addresses(&instance, ip_count);
                 instance
             });
             let instances: Vec<_> = instances.collect();
-            let gates: Vec<_> = nodes
+            let proxies: Vec<_> = nodes
                 .iter()
                 .map(|_| cloud.gate_at(outside.into()))
                 .collect();
-            let addresses: Vec<_> = (0..addresses).map(|_| cloud.add_elastic_ip()).collect();
-            (cloud, gates, instances, addresses)
+            let allocation_ids: Vec<_> = (0..ip_count).map(|_| cloud.add_elastic_ip()).collect();
+            (cloud, proxies, instances, allocation_ids)
         });
-        for (number, (gate, instance)) in nodes.iter().zip(gates.iter().zip(&instances)) {
+        for (number, (proxy, instance)) in nodes.iter().zip(proxies.iter().zip(&instances)) {
             let settings = fleet.node_mut(*number).settings_mut();
             settings.environment.extend(cloud.environment());
-            let own = [
-                ("AWS_ENDPOINT_URL", gate.endpoint()),
+            let variables = [
+                ("AWS_ENDPOINT_URL", proxy.endpoint()),
                 ("HAFLEET_AGENT_INSTANCE", format!("{REGION}/{instance}")),
             ];
-            let own = own.map(|(name, value)| (name.to_owned(), value));
-            settings.environment.extend(own);
+            let variables = variables.map(|(name, value)| (name.to_owned(), value));
+            settings.environment.extend(variables);
         }
         Self {
             fleet,
-            addresses,
+            addresses: allocation_ids,
             cloud,
-            gates,
+            gates: proxies,
             instances,
         }
     }
 
-    /// A spec that names the addresses.
+    /// Returns a spec that lists all Elastic IPs.
     pub fn spec(&self) -> String {
         let addresses = self.addresses.iter();
         let addresses = addresses.map(|id| format!("{{elastic_ip: {id}}}"));
@@ -109,49 +109,50 @@ impl Elastic {
         self.fleet.outside().run(|| self.cloud.dns().add_zone(name));
     }
 
-    /// What becomes of the calls of node `number`.
+    /// Injects `fault` into the EC2 calls of node `number`.
     pub fn set(&self, number: usize, fault: Fault) {
         self.gates[number - 1].set(fault);
     }
 
-    /// How often node `number` has called `action`.
+    /// Returns how many times node `number` has called `action`.
     pub fn calls(&self, number: usize, action: &str) -> usize {
         self.gates[number - 1].count(action)
     }
 
-    /// The node that EC2 has the address `id` at.
+    /// Returns the node with which EC2 has associated the Elastic IP `id`.
     pub fn holder(&self, id: &str) -> Option<usize> {
         let holder = self.fleet.outside().run(|| self.cloud.holder(id))?;
-        let at = self.instances.iter().position(|found| *found == holder);
-        at.map(|at| at + 1)
+        let index = self.instances.iter().position(|instance| *instance == holder);
+        index.map(|index| index + 1)
     }
 
-    /// Waits until the address `id` is at one of `numbers`; which that is.
+    /// Waits until one of the nodes `numbers` holds the Elastic IP `id`, and returns that node.
     ///
     /// # Panics
-    /// When it gets to none of them in time.
+    /// Panics on timeout.
     #[track_caller]
     pub fn wait_at(&self, id: &str, numbers: &[usize]) -> usize {
         wait_for("the Elastic IP moves to an expected node", PATIENCE, || {
             let holder = self.holder(id);
-            let there = holder.filter(|holder| numbers.contains(holder));
-            there.ok_or_else(|| format!("{id} is held by {holder:?}; expected one of {numbers:?}"))
+            let matching = holder.filter(|holder| numbers.contains(holder));
+            matching.ok_or_else(|| format!("{id} is held by {holder:?}; expected one of {numbers:?}"))
         })
     }
 
-    /// Waits for a problem with `id` whose cause has `words`, as node `number` sees it; or until it is over, without words.
+    /// Waits until node `number` reports the problem `id` with a cause that contains `cause`. If `cause` is `None`,
+    /// waits until the problem has cleared.
     ///
     /// # Panics
-    /// When that does not happen in time.
+    /// Panics on timeout.
     #[track_caller]
-    pub fn wait_problem(&self, number: usize, id: &str, words: Option<&str>) {
+    pub fn wait_problem(&self, number: usize, id: &str, cause: Option<&str>) {
         wait_for("the problem appears or clears", PATIENCE, || {
             let status: v1::FleetStatus = self.fleet.status_of(number)?;
             let mut problems = status.problems.iter();
-            let found = problems.find(|problem| problem.id == id);
-            match (found, words) {
+            let problem = problems.find(|problem| problem.id == id);
+            match (problem, cause) {
                 (None, None) => Ok(()),
-                (Some(found), Some(words)) if found.cause.contains(words) => Ok(()),
+                (Some(problem), Some(cause)) if problem.cause.contains(cause) => Ok(()),
                 _ => Err(format!("{:#?}", status.problems)),
             }
         });

@@ -1,4 +1,4 @@
-//! A fleet that clients of AWS's Elastic Load Balancing manage, and the environment in which they find it.
+//! Helpers for managing a fleet with AWS clients through the ELB-compatible API.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -9,53 +9,52 @@ use crate::agent::Settings;
 use crate::client::Finished;
 use crate::fleet::Fleet;
 
-/// An access key and its secret.
+/// An access key ID and its secret access key.
 pub type Key = [String; 2];
 
-/// Has an agent listen for clients of ELB.
+/// Enables the agent's ELB listener.
 pub fn listen(settings: &mut Settings) {
-    let part = format!(
+    let section = format!(
         "[elb]\nlisten = \"{}:7442\"\naccess_logs = {:?}\n",
         settings.address,
         logs(settings)
     );
-    settings.parts.push(part);
+    settings.parts.push(section);
 }
 
-/// Where an agent writes access logs.
 pub fn logs(settings: &Settings) -> PathBuf {
     settings.home.join("elb-logs")
 }
 
-/// Makes an access key for `person` in a role.
+/// Creates an access key for `user` with `role` that is valid for a day.
 ///
 /// # Panics
-/// When the fleet does not take it.
-pub fn key(fleet: &Fleet, person: &str, role: &str) -> Key {
-    key_for(fleet, person, role, "1d")
+/// Panics if the command fails.
+pub fn key(fleet: &Fleet, user: &str, role: &str) -> Key {
+    key_for(fleet, user, role, "1d")
 }
 
-/// The same that counts for as long as `valid_for` says.
+/// Creates an access key with the lifetime `valid_for`.
 ///
 /// # Panics
-/// When the fleet does not take it.
-pub fn key_for(fleet: &Fleet, person: &str, role: &str, valid_for: &str) -> Key {
-    let authority = fleet.authority().directory().display().to_string();
-    let mut arguments = vec!["elb", "key", "create", "--person", person, "--role", role];
-    arguments.extend(["--valid-for", valid_for, "--authority", &authority]);
+/// Panics if the command fails.
+pub fn key_for(fleet: &Fleet, user: &str, role: &str, valid_for: &str) -> Key {
+    let ca_dir = fleet.authority().directory().display().to_string();
+    let mut arguments = vec!["elb", "key", "create", "--person", user, "--role", role];
+    arguments.extend(["--valid-for", valid_for, "--authority", &ca_dir]);
     arguments.extend(["--output", "json"]);
     let key: Value = fleet.client().run(&arguments).expect_code(0).json();
     ["access_key_id", "secret_access_key"]
         .map(|name| key[name].as_str().expect("field should be a string").to_owned())
 }
 
-/// Runs a client that calls node `number` with `key`, to its end.
+/// Runs `command`, an AWS client, against node `number` with the credentials `key`.
 pub fn call(fleet: &Fleet, number: usize, key: &Key, mut command: Command) -> Finished {
     let url = format!("https://{}:7442", fleet.node(number).address());
-    let authority = fleet.authority().directory().join("ca.pem");
+    let ca_bundle = fleet.authority().directory().join("ca.pem");
     command
         .env("AWS_ENDPOINT_URL_ELASTIC_LOAD_BALANCING", url)
-        .env("AWS_CA_BUNDLE", authority)
+        .env("AWS_CA_BUNDLE", ca_bundle)
         .env("AWS_ACCESS_KEY_ID", &key[0])
         .env("AWS_SECRET_ACCESS_KEY", &key[1])
         .env("AWS_DEFAULT_REGION", "eu-west-1")

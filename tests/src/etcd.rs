@@ -1,4 +1,4 @@
-//! A real etcd of one member, as whoever registers servers there sees it.
+//! A real single-member etcd, and a client that registers servers in it.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::process::{Child, Command, Stdio};
@@ -14,7 +14,7 @@ use crate::scratch::Scratch;
 const PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
 
-/// A running etcd. It is killed when it is dropped.
+/// A running etcd, which is killed on drop.
 #[derive(Debug)]
 pub struct Etcd<'n> {
     child: Child,
@@ -23,7 +23,7 @@ pub struct Etcd<'n> {
 }
 
 impl<'n> Etcd<'n> {
-    /// Starts one in `namespace` and waits until it answers.
+    /// Starts etcd in `namespace` and waits until it accepts writes.
     pub fn start(namespace: &'n Namespace, address: Ipv4Addr, scratch: &Scratch) -> Self {
         let url = |port: u16| format!("http://{address}:{port}");
         let mut command = Command::new("etcd");
@@ -49,37 +49,35 @@ impl<'n> Etcd<'n> {
         etcd
     }
 
-    /// Its URL for clients.
+    /// Returns the client URL.
     pub fn url(&self) -> String {
         format!("http://{}", self.address)
     }
 
-    /// Gives `key` the value `value`.
     pub fn put(&self, key: &str, value: &str) {
         self.try_put(key, value).expect("etcd put should succeed");
     }
 
-    /// Removes `key`.
     pub fn delete(&self, key: &str) {
         let url = self.url();
-        let deleted = self.namespace.run(|| {
+        let result = self.namespace.run(|| {
             runtime().block_on(async {
                 let mut client = Client::connect([url], None).await?;
                 client.delete(key, None).await
             })
         });
-        deleted.expect("etcd delete should succeed");
+        result.expect("etcd delete should succeed");
     }
 
     fn try_put(&self, key: &str, value: &str) -> Result<(), String> {
         let url = self.url();
-        let put = self.namespace.run(|| {
+        let result = self.namespace.run(|| {
             runtime().block_on(async {
                 let mut client = Client::connect([url], None).await?;
                 client.put(key, value, None).await
             })
         });
-        put.map(|_| ()).map_err(|error| error.to_string())
+        result.map(|_| ()).map_err(|error| error.to_string())
     }
 }
 

@@ -1,4 +1,4 @@
-//! Machines on which an HAProxy served before there was hafleet, each with a systemd of its own, and the site that they serve.
+//! A web site served by machines that each run their own systemd, optionally with an HAProxy that predates hafleet.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -20,36 +20,36 @@ use crate::request::ask_from;
 use crate::scratch::Scratch;
 use crate::systemd::Systemd;
 
-/// Where the servers are.
+/// The address of the backend servers.
 pub const OUTSIDE: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
-/// The network of the machines, which the servers are in too.
+/// The /24 subnet of the machines and the backend servers.
 const NETWORK: [u8; 3] = [10, 77, 0];
-/// That of the manual's examples.
+/// The /24 subnet used in the manual's examples.
 const NETWORK_OF_MANUAL: [u8; 3] = [192, 0, 2];
-/// The number of the machine whose name is `witness`.
+/// The number of the machine called `witness`.
 pub const WITNESS: u8 = 9;
-/// How long an HAProxy may take to serve.
+/// The time allowed for HAProxy to start serving.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// The delivered unit of an agent.
+/// The name of the agent's systemd unit.
 pub const UNIT: &str = "hafleet.service";
-/// What moves addresses beside it.
+/// The units that manage VIPs.
 const VRRP_UNITS: [&str; 2] = ["hafleet-vrrp.service", "hafleet-vrrp.path"];
-/// Where an agent that it starts writes what it says.
+/// The file to which the agent's unit redirects its output.
 pub const LOG: &str = "/run/hafleet.log";
-/// The agent's user, which these machines alone have.
+/// The UID and GID of the agent's user, which exists only on these machines.
 const USER: u32 = 61_990;
 
-/// How a distribution starts HAProxy.
+/// The Linux distribution whose HAProxy unit a machine imitates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Way {
-    /// One file, and a master that can be asked.
+    /// One configuration file, with a master CLI socket.
     Debian,
-    /// A file and a directory of files, and no way to ask the master.
+    /// A configuration file and a `conf.d` directory, without a master CLI socket.
     RedHat,
 }
 
-/// The agent's unit as its package delivers it, for a user of its own.
+/// The agent's packaged systemd unit, with the `passwd` and `group` files that define its user.
 #[derive(Debug)]
 pub struct AgentsUnit {
     text: String,
@@ -57,59 +57,56 @@ pub struct AgentsUnit {
     groups: String,
 }
 
-/// A unit's name and text, and files below `/etc` that belong to it.
+/// A unit's name, its text, and its files below `/etc` as pairs of path and content.
 pub type Service<'a> = (&'a str, &'a str, &'a [(&'a str, &'a str)]);
 
-/// A network with two servers, in which machines can be put.
+/// A network with two backend servers, to which tests add machines.
 #[derive(Debug)]
 pub struct Site {
     _backends: Vec<Backend>,
-    /// Where clients are.
+    /// The namespace of clients and backend servers.
     pub outside: Namespace,
     switch: Network,
     network: [u8; 3],
     scratch: Scratch,
 }
 
-/// A machine whose HAProxy serves.
+/// A machine of a [`Site`], with its own systemd and network namespace.
 #[derive(Debug)]
 pub struct Existing {
-    /// Its systemd.
     pub systemd: Systemd,
-    /// Its name.
+    /// The host name.
     pub name: String,
-    /// Its address.
     pub address: Ipv4Addr,
     _namespace: Namespace,
 }
 
-/// What a command printed, and how it ended.
+/// The result of a command that ran on a [`SiteMachine`].
 #[derive(Debug)]
 pub struct Said {
-    /// Its exit status.
     pub code: Option<i32>,
-    /// Both outputs.
+    /// Stdout followed by stderr.
     pub text: String,
-    /// How long it took.
     pub took: Duration,
 }
 
 impl Site {
-    /// Two servers, on ports 8001 and 8002 of 10.77.0.1.
+    /// Creates a site with backend servers on ports 8001 and 8002 of 10.77.0.1.
     pub fn new() -> Self {
         Self::in_network(NETWORK)
     }
 
-    /// The same with machines whose addresses are those of the manual. All private addresses are outside, where servers
-    /// can be started.
+    /// Creates a site whose machines have the addresses used in the manual. The private ranges of
+    /// [`MockAws::PRIVATE_RANGES`] are local to the outside namespace, so tests can start servers on any of those
+    /// addresses.
     pub fn of_manual() -> Self {
         Self::in_network(NETWORK_OF_MANUAL)
     }
 
-    fn in_network(network: [u8; 3]) -> Self {
+    fn in_network(subnet: [u8; 3]) -> Self {
         let (switch, outside) = (Network::new(), Namespace::new("outside"));
-        switch.attach(&outside, address(network, 1));
-        if network != NETWORK {
+        switch.attach(&outside, address(subnet, 1));
+        if subnet != NETWORK {
             for range in Cloud::RANGES {
                 let name = outside.name();
                 ip(&["-n", name, "route", "add", "local", range, "dev", "lo"]);
@@ -126,17 +123,17 @@ impl Site {
             _backends: [8001, 8002].map(backend).into(),
             outside,
             switch,
-            network,
+            network: subnet,
             scratch: Scratch::new(),
         }
     }
 
-    /// A directory that machines which are made from now on see as `/srv`.
+    /// Returns a directory that machines created after this call see as `/srv`.
     pub fn shared(&self) -> PathBuf {
         self.scratch.directory("shared")
     }
 
-    /// The sections of a haproxy.cfg that serve the site on port 80, as people write them.
+    /// Returns a typical hand-written `haproxy.cfg`, without a `global` section, that serves the site on port 80.
     pub fn serving() -> String {
         "defaults\n\tlog\tglobal\n\tmode\thttp\n\ttimeout connect 5000\n\ttimeout client  50000\n\ttimeout server  50000\n\n\
          frontend web\n\tbind :80\n\tdefault_backend site\n\n\
@@ -144,41 +141,41 @@ impl Site {
             .to_owned()
     }
 
-    /// The machine `lb<number>` with the files `files` below `/etc`, which starts HAProxy as `way` says. None where no systemd can
-    /// be booted here.
-    pub fn machine(&self, number: u8, way: Way, files: &[(&str, &str)]) -> Option<Existing> {
-        self.serving_machine(number, way, files, &[])
+    /// Boots the machine `lb<number>` with `files` below `/etc`, and starts HAProxy as `distribution` does. Returns
+    /// `None` if this host cannot boot systemd.
+    pub fn machine(&self, number: u8, distribution: Way, files: &[(&str, &str)]) -> Option<Existing> {
+        self.serving_machine(number, distribution, files, &[])
     }
 
-    /// The same on which hafleet's package is installed.
+    /// Like [`Self::boot_with_haproxy`], but also installs the units of the hafleet package.
     pub fn packaged_machine(
         &self,
         number: u8,
-        way: Way,
+        distribution: Way,
         files: &[(&str, &str)],
     ) -> Option<Existing> {
-        let agents = AgentsUnit::new(&BTreeMap::new());
-        let unit = |name: &str| fs::read_to_string(repository().join("deploy/systemd").join(name));
-        let [vrrp, path] = VRRP_UNITS.map(|name| unit(name).expect("unit file should be readable"));
-        let files_of_agents = agents.files();
+        let agent_unit = AgentsUnit::new(&BTreeMap::new());
+        let read_unit = |name: &str| fs::read_to_string(repository().join("deploy/systemd").join(name));
+        let [vrrp, path] = VRRP_UNITS.map(|name| read_unit(name).expect("unit file should be readable"));
+        let agent_files = agent_unit.files();
         let services: [Service<'_>; 3] = [
-            agents.service(&files_of_agents),
+            agent_unit.service(&agent_files),
             (VRRP_UNITS[0], &vrrp, &[]),
             (VRRP_UNITS[1], &path, &[]),
         ];
-        self.serving_machine(number, way, files, &services)
+        self.serving_machine(number, distribution, files, &services)
     }
 
     fn serving_machine(
         &self,
         number: u8,
-        way: Way,
+        distribution: Way,
         files: &[(&str, &str)],
-        others: &[Service<'_>],
+        other_services: &[Service<'_>],
     ) -> Option<Existing> {
-        let unit = way.unit();
+        let unit = distribution.unit();
         let mut services = vec![("haproxy.service", unit.as_str(), files)];
-        services.extend(others);
+        services.extend(other_services);
         let machine = self.bare_machine(number, &services)?;
         machine.systemd.run("mkdir", &["-p", "/run/haproxy"]);
         machine.systemd.order(&["start", "haproxy.service"]);
@@ -186,12 +183,12 @@ impl Site {
         Some(machine)
     }
 
-    /// The machine with `services`, none of which is started.
+    /// Boots a machine with `services` installed but not started.
     pub fn bare_machine(&self, number: u8, services: &[Service<'_>]) -> Option<Existing> {
         let address = |number: u8| address(self.network, 10 + number);
-        let (name, own) = (name(number), address(number));
+        let (name, machine_address) = (name(number), address(number));
         let namespace = Namespace::new(&name);
-        self.switch.attach(&namespace, own);
+        self.switch.attach(&namespace, machine_address);
         ip(&[
             "-n",
             namespace.name(),
@@ -223,29 +220,30 @@ impl Site {
         Some(Existing {
             systemd,
             name,
-            address: own,
+            address: machine_address,
             _namespace: namespace,
         })
     }
 
-    /// The machine with the delivered unit of an agent, which has `environment` and writes [`LOG`], and nothing of a fleet.
+    /// Boots a machine that has only the agent's unit and belongs to no fleet. The unit sets `environment` and logs to
+    /// [`AGENT_LOG`].
     pub fn new_machine(
         &self,
         number: u8,
         environment: &BTreeMap<String, String>,
     ) -> Option<Existing> {
-        let agents = AgentsUnit::new(environment);
-        self.bare_machine(number, &[agents.service(&agents.files())])
+        let agent_unit = AgentsUnit::new(environment);
+        self.bare_machine(number, &[agent_unit.service(&agent_unit.files())])
     }
 
-    /// Waits until the machine's HAProxy answers requests.
+    /// Waits until the machine's HAProxy responds to requests.
     pub fn wait_served(&self, machine: &Existing) {
         wait_until("HAProxy serves", PATIENCE, || {
             ask_from(&self.outside, machine.web(), Duration::from_secs(2)).is_ok()
         });
     }
 
-    /// Begins to ask `machines` in turn, `rate` times a second, each time on a new connection.
+    /// Starts sending `rate` requests per second to `machines` in round-robin order, each on a new connection.
     pub fn load(&self, machines: &[&Existing], rate: u32) -> Load {
         let targets = machines.iter().map(|machine| machine.web()).collect();
         Load::start(&self.outside, Plan { targets, rate })
@@ -259,7 +257,7 @@ impl Default for Site {
 }
 
 impl AgentsUnit {
-    /// The unit with `environment`, which writes [`LOG`].
+    /// Adapts the packaged unit to set `environment` and log to [`AGENT_LOG`].
     pub fn new(environment: &BTreeMap<String, String>) -> Self {
         let unit = fs::read_to_string(repository().join("deploy/systemd").join(UNIT));
         let mut service =
@@ -267,43 +265,42 @@ impl AgentsUnit {
         for (name, value) in environment {
             service += &format!("Environment={name}={value}\n");
         }
-        let with = |file: &str, line: String| {
-            let before = fs::read_to_string(Path::new("/etc").join(file));
-            before.expect("passwd and group should be readable") + &line
+        let append_to = |file: &str, line: String| {
+            let existing = fs::read_to_string(Path::new("/etc").join(file));
+            existing.expect("passwd and group should be readable") + &line
         };
         let home = "/var/lib/hafleet:/usr/sbin/nologin";
         Self {
             text: unit.expect("unit file should be readable").replace("[Service]\n", &service),
-            users: with("passwd", format!("hafleet:x:{USER}:{USER}::{home}\n")),
-            groups: with("group", format!("hafleet:x:{USER}:\n")),
+            users: append_to("passwd", format!("hafleet:x:{USER}:{USER}::{home}\n")),
+            groups: append_to("group", format!("hafleet:x:{USER}:\n")),
         }
     }
 
-    /// The unit itself.
     pub fn text(&self) -> &str {
         &self.text
     }
 
-    /// The files that belong to it, for [`Self::service`].
+    /// Returns the files to pass to [`Self::service`].
     pub fn files(&self) -> [(&str, &str); 2] {
         [("passwd", &self.users), ("group", &self.groups)]
     }
 
-    /// The unit with those `files`.
+    /// Bundles the unit with `files`.
     pub fn service<'a>(&'a self, files: &'a [(&'a str, &'a str)]) -> Service<'a> {
         (UNIT, &self.text, files)
     }
 }
 
 impl Way {
-    /// The unit, as its packages have it, but for the log, which nobody takes here.
+    /// Returns the distribution's HAProxy unit, without logging, because the machines have no log daemon.
     pub fn unit(self) -> String {
-        let (files, master, start) = match self {
+        let (files, master, restart) = match self {
             Self::Debian => ("-f $CONFIG", "-S /run/haproxy-master.sock", "always"),
             Self::RedHat => ("-f $CONFIG -f $CFGDIR", "", "no"),
         };
         format!(
-            "[Unit]\nDescription=HAProxy\nDefaultDependencies=no\n[Service]\nType=notify\nKillMode=mixed\nRestart={start}\nSuccessExitStatus=143\n\
+            "[Unit]\nDescription=HAProxy\nDefaultDependencies=no\n[Service]\nType=notify\nKillMode=mixed\nRestart={restart}\nSuccessExitStatus=143\n\
              EnvironmentFile=-/etc/default/haproxy\nEnvironmentFile=-/etc/sysconfig/haproxy\n\
              Environment=CONFIG=/etc/haproxy/haproxy.cfg CFGDIR=/etc/haproxy/conf.d\n\
              ExecStart=/usr/sbin/haproxy -Ws {files} -p /run/haproxy.pid {master}\n\
@@ -313,49 +310,49 @@ impl Way {
 }
 
 impl Existing {
-    /// Where clients reach its site.
+    /// Returns the address at which the machine serves the site.
     pub fn web(&self) -> SocketAddr {
         (self.address, 80).into()
     }
 
-    /// Runs `hafleet` with `words`, as root on the machine.
-    pub fn hafleet(&self, words: &[&str]) -> Said {
-        self.run("hafleet", words)
+    /// Runs `hafleet` on the machine as root.
+    pub fn hafleet(&self, arguments: &[&str]) -> Said {
+        self.run("hafleet", arguments)
     }
 
-    /// Runs a program, as root on the machine.
-    pub fn run(&self, program: &str, words: &[&str]) -> Said {
-        let begun = Instant::now();
+    /// Runs a program on the machine as root.
+    pub fn run(&self, program: &str, arguments: &[&str]) -> Said {
+        let start = Instant::now();
         let Output {
             status,
             stdout,
             stderr,
-        } = self.systemd.run(program, words);
+        } = self.systemd.run(program, arguments);
         let text = [stdout, stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
         Said {
             code: status.code(),
             text: text.concat(),
-            took: begun.elapsed(),
+            took: start.elapsed(),
         }
     }
 
-    /// Its file `path`.
+    /// Returns the content of a file on the machine, or an empty string if it cannot be read.
     pub fn read(&self, path: &str) -> String {
         fs::read_to_string(self.systemd.file(path)).unwrap_or_default()
     }
 
-    /// The runtime socket that hafleet has HAProxy make, as the configuration `path` names it.
+    /// Returns the path of the Runtime API socket that hafleet added to the configuration file `path`.
     pub fn own_socket(&self, path: &str) -> String {
         let text = self.read(path);
         let mut lines = text
             .lines()
             .filter_map(|line| line.trim().strip_prefix("stats socket "));
-        let socket = lines.find(|words| words.contains("/haproxy-"));
-        let socket = socket.and_then(|words| words.split(' ').next());
+        let socket = lines.find(|arguments| arguments.contains("/haproxy-"));
+        let socket = socket.and_then(|arguments| arguments.split(' ').next());
         socket.unwrap_or_else(|| panic!("{text}")).to_owned()
     }
 
-    /// What HAProxy does with the server `server` of the backend `site`, as it says on the runtime socket `path`.
+    /// Returns the status of `server` in the backend `site`, queried on the Runtime API socket `path`.
     pub fn server_state(&self, path: &str, server: &str) -> String {
         let stat = self.tell(path, "show stat");
         let row = stat
@@ -365,25 +362,25 @@ impl Existing {
         status.unwrap_or_else(|| panic!("{stat}")).to_owned()
     }
 
-    /// What HAProxy answers to `command` on the runtime socket `path`.
+    /// Sends `command` to the Runtime API socket `path` and returns the response.
     pub fn tell(&self, path: &str, command: &str) -> String {
-        // The path of a socket has to be short, and this one leads through the machine's first process.
+        // Socket paths are limited in length. This path through the machine's PID 1 is short enough.
         let path = self.systemd.file(path);
         let mut stream =
             UnixStream::connect(&path).unwrap_or_else(|error| panic!("{path:?}: {error}"));
         stream
             .write_all(format!("{command}\n").as_bytes())
             .expect("socket should accept the command");
-        // A master answers until it hears that nothing more is asked.
+        // The master CLI keeps the connection open until it sees the end of the input.
         stream
             .shutdown(Shutdown::Write)
             .expect("socket should be open");
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).expect("response should be valid");
-        answer
+        let mut response = String::new();
+        stream.read_to_string(&mut response).expect("response should be valid");
+        response
     }
 
-    /// The process that serves, by the runtime socket `path`.
+    /// Returns the PID of the HAProxy process behind the Runtime API socket `path`.
     pub fn serving_process(&self, path: &str) -> String {
         let info = self.tell(path, "show info");
         let line = info.lines().find_map(|line| line.strip_prefix("Pid: "));
@@ -392,26 +389,26 @@ impl Existing {
 }
 
 impl Said {
-    /// The same, which has ended with `code`.
+    /// Checks the exit status.
     ///
     /// # Panics
-    /// When it has not.
+    /// Panics if the exit status is not `code`.
     #[track_caller]
     pub fn expect_code(self, code: i32) -> Self {
         assert_eq!(self.code, Some(code), "{}", self.text);
         self
     }
 
-    /// The same, whose text has all of `parts`.
+    /// Checks the output.
     ///
     /// # Panics
-    /// When it lacks one.
+    /// Panics unless the output contains all `fragments`.
     #[track_caller]
-    pub fn expect(self, parts: &[&str]) -> Self {
-        for part in parts {
+    pub fn expect(self, fragments: &[&str]) -> Self {
+        for fragment in fragments {
             assert!(
-                self.text.contains(part),
-                "{part:?} is not in:\n{}",
+                self.text.contains(fragment),
+                "{fragment:?} is not in:\n{}",
                 self.text
             );
         }
@@ -419,16 +416,16 @@ impl Said {
     }
 }
 
-/// Whether `program` can be run here; says so when it cannot.
+/// Returns whether `program` is installed. Prints a skip notice if not.
 pub fn has(program: &str) -> bool {
-    let found = Command::new("sh")
+    let output = Command::new("sh")
         .args(["-c", "command -v \"$0\"", program])
         .output();
-    let found = found.is_ok_and(|output| output.status.success());
-    if !found {
+    let is_found = output.is_ok_and(|output| output.status.success());
+    if !is_found {
         eprintln!("skipped: {program} is not installed");
     }
-    found
+    is_found
 }
 
 fn address([a, b, c]: [u8; 3], last: u8) -> Ipv4Addr {

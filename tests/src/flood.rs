@@ -1,4 +1,4 @@
-//! Bad connections by the thousands: as many a second as are asked for, from one namespace to one port.
+//! Floods a port of a node under test with invalid connections at a fixed rate.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -14,14 +14,13 @@ use tokio::time::{Instant, MissedTickBehavior, timeout};
 use crate::namespace::Namespace;
 use crate::request::runtime;
 
-/// Connections are begun in groups, so often.
+/// The interval between batches of connections.
 const TICK: Duration = Duration::from_millis(10);
-/// How long a connection that says nothing is held.
+/// How long an idle connection stays open.
 const HELD: Duration = Duration::from_millis(300);
-/// How long a connection may take to be made.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// A flood that goes on until it is dropped.
+/// A running flood, which stops on drop.
 #[derive(Debug)]
 pub struct Flood {
     stop: Arc<AtomicBool>,
@@ -30,24 +29,24 @@ pub struct Flood {
 }
 
 impl Flood {
-    /// `per_second` connections from `from` to `target`: of each three one is closed at once, one sends bytes that are
-    /// no TLS, and one says nothing for a while.
+    /// Opens `per_second` connections per second from `from` to `target`. A third of them close immediately, a third
+    /// send plain text instead of TLS, and a third stay idle for a while.
     pub fn start(from: &Namespace, target: SocketAddr, per_second: u32) -> Self {
-        let (stop, made) = (
+        let (stop, connections) = (
             Arc::new(AtomicBool::new(false)),
             Arc::new(AtomicU64::new(0)),
         );
-        let (stopped, count) = (Arc::clone(&stop), Arc::clone(&made));
+        let (stopped, count) = (Arc::clone(&stop), Arc::clone(&connections));
         let thread =
             from.thread(move || runtime().block_on(pour(target, per_second, &stopped, &count)));
         Self {
             stop,
-            made,
+            made: connections,
             thread: Some(thread),
         }
     }
 
-    /// How many connections were made.
+    /// Returns the number of connections established so far.
     pub fn made(&self) -> u64 {
         self.made.load(Ordering::Relaxed)
     }
@@ -62,35 +61,35 @@ impl Drop for Flood {
     }
 }
 
-async fn pour(target: SocketAddr, per_second: u32, stop: &AtomicBool, made: &Arc<AtomicU64>) {
+async fn pour(target: SocketAddr, per_second: u32, stop: &AtomicBool, connections: &Arc<AtomicU64>) {
     let mut tick = tokio::time::interval(TICK);
     tick.set_missed_tick_behavior(MissedTickBehavior::Burst);
-    let (begun, mut sent) = (Instant::now(), 0_u64);
+    let (start, mut sent) = (Instant::now(), 0_u64);
     while !stop.load(Ordering::Relaxed) {
         tick.tick().await;
-        let due = begun.elapsed().as_millis() * u128::from(per_second) / 1_000;
+        let due = start.elapsed().as_millis() * u128::from(per_second) / 1_000;
         let due = u64::try_from(due).unwrap_or(u64::MAX);
-        // A machine that is late does not make up for all of it at once.
+        // After a stall, catch up on at most one second's worth of connections.
         for number in sent.max(due.saturating_sub(u64::from(per_second)))..due {
-            tokio::spawn(bother(target, number, Arc::clone(made)));
+            tokio::spawn(bother(target, number, Arc::clone(connections)));
         }
         sent = due;
     }
 }
 
-async fn bother(target: SocketAddr, number: u64, made: Arc<AtomicU64>) {
+async fn bother(target: SocketAddr, number: u64, connections: Arc<AtomicU64>) {
     let Ok(connected) = timeout(PATIENCE, TcpStream::connect(target)).await else {
         return;
     };
-    // One that was turned away at once had been made.
+    // A connection that was reset immediately still counts as established.
     let is_reset = |error: &std::io::Error| error.kind() == ErrorKind::ConnectionReset;
     if connected.is_ok() || connected.as_ref().is_err_and(is_reset) {
-        made.fetch_add(1, Ordering::Relaxed);
+        connections.fetch_add(1, Ordering::Relaxed);
     }
     let Ok(mut stream) = connected else {
         return;
     };
-    // Ports are free at once.
+    // Avoid TIME_WAIT, so that the port is released immediately.
     let _ = stream.set_zero_linger();
     match number % 3 {
         0 => {}

@@ -1,16 +1,16 @@
-//! Gossip about others, made up: what a node that was broken into could say with its certificate.
+//! Forged gossip about other nodes, as a compromised node could send with its valid certificate.
 
 use chitchat::{ChitchatId, Serializable};
 
 use crate::protobuf::field;
 
-/// chitchat's mark and the version of its protocol, and the kind of message that says which nodes there are, and what they
-/// say.
+/// The header of a SYN-ACK message: chitchat's magic number, protocol version and message type. A SYN-ACK lists nodes
+/// and their key-value pairs.
 const SYN_ACK: [u8; 4] = [0x53, 0xb0, 0, 1];
-/// How often the node is said to have been heard of: gossip takes none for alive of which it has heard once.
+/// The number of heartbeats to send. The failure detector does not consider a node alive after only one.
 const HEARTBEATS: u64 = 3;
 
-/// What is said of one run of a node, in chitchat's format.
+/// Claims about one generation of a node, in chitchat's wire format.
 #[derive(Debug, Clone)]
 pub struct Hearsay {
     about: ChitchatId,
@@ -18,10 +18,10 @@ pub struct Hearsay {
 }
 
 impl Hearsay {
-    /// Of the run `generation` of the node `id`, which is at `address`.
+    /// Starts a message about generation `generation` of the node `id` at `address`.
     ///
     /// # Panics
-    /// When that is not `IP:PORT`.
+    /// Panics if `address` is not `IP:PORT`.
     pub fn about(id: &str, generation: u64, address: &str) -> Self {
         let address = address.parse().expect("address should be IP:PORT");
         Self {
@@ -30,16 +30,16 @@ impl Hearsay {
         }
     }
 
-    /// That `key` is `value` since its version `version`, which is higher than those before it.
+    /// Adds a key-value pair. `version` must be higher than that of earlier entries.
     pub fn says(mut self, key: &str, value: &str, version: u64) -> Self {
         self.said.push((key.to_owned(), value.to_owned(), version));
         self
     }
 
-    /// A call of `Peer.Gossip` that says so, in the name of the node that gossips at `speaker`.
-    pub fn call(&self, speaker: &str) -> Vec<Vec<u8>> {
+    /// Encodes the frames of a `Peer.Gossip` call from the node whose gossip address is `sender`.
+    pub fn call(&self, sender: &str) -> Vec<Vec<u8>> {
         // Frame.opening with Opening.address, then Frame.gossip (peer.proto).
-        let opening = field(1, &field(1, speaker.as_bytes()));
+        let opening = field(1, &field(1, sender.as_bytes()));
         let messages = (1..=HEARTBEATS).map(|heartbeat| field(2, &self.message(heartbeat)));
         [opening].into_iter().chain(messages).collect()
     }
@@ -58,7 +58,7 @@ impl Hearsay {
     fn delta(&self) -> Vec<u8> {
         let mut delta = vec![0];
         self.about.serialize(&mut delta);
-        // Nothing was collected, and it begins at the beginning.
+        // The last garbage-collected version and the starting version are both zero.
         0_u64.serialize(&mut delta);
         0_u64.serialize(&mut delta);
         for (key, value, version) in &self.said {
@@ -68,7 +68,7 @@ impl Hearsay {
             version.serialize(&mut delta);
             delta.push(0);
         }
-        // One block as it is, and no more.
+        // One uncompressed block, followed by the end marker.
         let mut packed = vec![2];
         let len = u16::try_from(delta.len()).expect("delta length should fit in u16");
         len.serialize(&mut packed);

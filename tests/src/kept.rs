@@ -1,7 +1,7 @@
-//! Clients that keep their connections and ask again and again, as browsers and proxies do.
+//! A load generator whose clients reuse their connections, as browsers and proxies do.
 //!
-//! Such a client opens a new connection when the server said that it would close this one, or when it finds it closed
-//! before it asks. A request that went out on a connection and got no whole answer is lost.
+//! A client reconnects after a response with `Connection: close`, or if it finds the connection closed before sending.
+//! A request that was sent but got no complete response counts as lost.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,47 +18,45 @@ use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use crate::namespace::Namespace;
 use crate::request::{Answer, Fault, read, runtime};
 
-/// How long one request may take.
 const LIMIT: Duration = Duration::from_secs(8);
 
-/// Clients at work. They end when they are stopped or dropped.
+/// A group of running keep-alive clients, which stop on drop.
 #[derive(Debug)]
 pub struct KeptClients {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<KeptOutcome>>,
 }
 
-/// What became of their requests.
+/// The results of the clients' requests.
 #[derive(Debug, Clone, Default)]
 pub struct KeptOutcome {
-    /// Requests that were sent, or for which no connection could be had.
+    /// The number of requests, including those that failed to connect.
     pub asked: u64,
-    /// Connections that were opened.
     pub opened: u64,
-    /// The requests that were lost, by kind.
+    /// The number of lost requests, by error.
     pub faults: BTreeMap<Fault, u64>,
 }
 
 impl KeptClients {
-    /// Starts `clients` in `namespace`, each of which asks `target` once every `apart`.
-    pub fn start(namespace: &Namespace, target: SocketAddr, clients: u32, apart: Duration) -> Self {
+    /// Starts `clients` clients in `namespace`, each of which sends one request to `target` per `period`.
+    pub fn start(namespace: &Namespace, target: SocketAddr, clients: u32, period: Duration) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
         let thread = namespace.thread(move || {
             runtime().block_on(async {
-                let mut all = JoinSet::new();
+                let mut tasks = JoinSet::new();
                 for number in 0..clients {
-                    let (stopped, offset) = (Arc::clone(&stopped), apart * number / clients);
-                    all.spawn(async move {
+                    let (stopped, offset) = (Arc::clone(&stopped), period * number / clients);
+                    tasks.spawn(async move {
                         sleep(offset).await;
-                        client(target, apart, &stopped).await
+                        client(target, period, &stopped).await
                     });
                 }
-                let mut outcome = KeptOutcome::default();
-                for one in all.join_all().await {
-                    outcome.add(&one);
+                let mut stats = KeptOutcome::default();
+                for client_stats in tasks.join_all().await {
+                    stats.add(&client_stats);
                 }
-                outcome
+                stats
             })
         });
         Self {
@@ -67,7 +65,7 @@ impl KeptClients {
         }
     }
 
-    /// Lets each finish its request, and says what became of all.
+    /// Waits for requests in flight and returns the combined results.
     pub fn stop(mut self) -> KeptOutcome {
         self.stop.store(true, Ordering::Relaxed);
         let thread = self.thread.take().expect("clients should be stopped only once");
@@ -87,45 +85,45 @@ impl Drop for KeptClients {
 }
 
 impl KeptOutcome {
-    /// Counts those of `other` too.
+    /// Adds the counts of `other`.
     pub fn add(&mut self, other: &Self) {
         self.asked += other.asked;
         self.opened += other.opened;
-        for (fault, count) in &other.faults {
-            *self.faults.entry(*fault).or_default() += count;
+        for (error, count) in &other.faults {
+            *self.faults.entry(*error).or_default() += count;
         }
     }
 
-    /// Requests that were lost in any way.
+    /// Returns the total number of lost requests.
     pub fn lost(&self) -> u64 {
         self.faults.values().sum()
     }
 }
 
-async fn client(target: SocketAddr, apart: Duration, stopped: &AtomicBool) -> KeptOutcome {
-    let mut outcome = KeptOutcome::default();
-    let mut kept = None;
-    let mut pace = interval(apart);
-    pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
+async fn client(target: SocketAddr, period: Duration, stopped: &AtomicBool) -> KeptOutcome {
+    let mut stats = KeptOutcome::default();
+    let mut connection = None;
+    let mut ticker = interval(period);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while !stopped.load(Ordering::Relaxed) {
-        pace.tick().await;
-        outcome.asked += 1;
-        let asked = timeout(LIMIT, request(&mut kept, target, &mut outcome.opened)).await;
-        if let Err(fault) = asked.unwrap_or(Err(Fault::TimedOut)) {
-            *outcome.faults.entry(fault).or_default() += 1;
-            kept = None;
+        ticker.tick().await;
+        stats.asked += 1;
+        let result = timeout(LIMIT, request(&mut connection, target, &mut stats.opened)).await;
+        if let Err(error) = result.unwrap_or(Err(Fault::TimedOut)) {
+            *stats.faults.entry(error).or_default() += 1;
+            connection = None;
         }
     }
-    outcome
+    stats
 }
 
-/// One request on the connection that is `kept`, or on a new one.
+/// Sends one request on `connection`, reconnecting first if necessary.
 async fn request(
-    kept: &mut Option<TcpStream>,
+    connection: &mut Option<TcpStream>,
     target: SocketAddr,
     opened: &mut u64,
 ) -> Result<(), Fault> {
-    let mut stream = match kept.take().filter(is_open) {
+    let mut stream = match connection.take().filter(is_open) {
         Some(stream) => stream,
         None => {
             *opened += 1;
@@ -137,18 +135,18 @@ async fn request(
     stream
         .write_all(b"GET / HTTP/1.1\r\nHost: kept\r\n\r\n")
         .await?;
-    let answer = answer(&mut stream).await?;
-    let is_last = answer
+    let response = answer(&mut stream).await?;
+    let is_last = response
         .header("connection")
-        .is_some_and(|words| words.eq_ignore_ascii_case("close"));
-    *kept = Some(stream).filter(|_| !is_last);
+        .is_some_and(|value| value.eq_ignore_ascii_case("close"));
+    *connection = Some(stream).filter(|_| !is_last);
     Ok(())
 }
 
-/// Whether the other side has not closed it, as far as has been heard here.
+/// Returns whether the connection is still open, as far as the client can tell.
 fn is_open(stream: &TcpStream) -> bool {
-    let heard = stream.try_read(&mut [0]);
-    heard.is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock)
+    let result = stream.try_read(&mut [0]);
+    result.is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock)
 }
 
 async fn answer(stream: &mut TcpStream) -> Result<Answer, Fault> {
@@ -157,7 +155,7 @@ async fn answer(stream: &mut TcpStream) -> Result<Answer, Fault> {
         let length = stream.read_buf(&mut bytes).await?;
         match read(&bytes) {
             Err(Fault::Truncated) if length > 0 => {}
-            answered => return answered,
+            result => return result,
         }
     }
 }

@@ -1,6 +1,6 @@
-//! A name server of a test's own, that takes dynamic updates.
+//! A Knot DNS server that accepts dynamic updates (RFC 2136).
 //!
-//! Nothing but the standard library and `tempfile` is used, so that tests of other packages can have this file by `#[path]`.
+//! This file depends only on `std` and `tempfile`, so that tests of other crates can include it with `#[path]`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -11,16 +11,15 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-/// How long it may take to start.
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// How often another port is tried when somebody else was quicker to take it.
+/// The number of ports to try, because another process may bind a free port first.
 const TRIES: u32 = 5;
 
-/// The secret of the keys: `fleet` may transfer and update, `updater` update alone.
+/// The secret of both TSIG keys. The key `fleet` may transfer and update the zone, and `updater` may only update it.
 pub const SECRET: &str = "mVnYzIhpLrZVJd1Hk3v1hG8SyDkHhXlCwq3bFMVhd5k=";
 
-/// knot with the zone `example.com`. It goes when it is dropped.
+/// A running `knotd` that serves the zone `example.com`. It is killed on drop.
 #[derive(Debug)]
 pub struct Knot {
     child: Child,
@@ -29,66 +28,65 @@ pub struct Knot {
     start: Start,
 }
 
-/// How it is started.
 #[derive(Debug, Clone)]
 struct Start {
     end: End,
-    /// Where it listens; where it is free if absent.
+    /// The port to listen on, or `None` for any free port.
     port: Option<u16>,
     environment: BTreeMap<String, String>,
 }
 
-/// What ends it when a test is killed.
+/// The mechanism that stops `knotd` if the test is killed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum End {
-    /// The end of the thread that started it.
+    /// The process is killed when the thread that started it exits.
     Thread,
-    /// The end of the namespace that it is in.
+    /// The process is killed when its namespace is removed.
     Namespace,
 }
 
 impl Knot {
-    /// One on a port of the loopback that is free. It goes with the thread that asks for it.
+    /// Starts a server on a free loopback port. It is killed when the calling thread exits.
     ///
     /// # Panics
-    /// When there is no knot, or it does not start.
+    /// Panics if Knot is not installed or fails to start.
     pub fn start() -> Self {
-        let start = Start {
+        let options = Start {
             end: End::Thread,
             port: None,
             environment: BTreeMap::new(),
         };
-        Self::start_as(Ipv4Addr::LOCALHOST, &start)
+        Self::start_as(Ipv4Addr::LOCALHOST, &options)
     }
 
-    /// One at `address` of a namespace, for who asks from inside of it. It goes with the namespace. Who signs has to have its clock,
-    /// which `environment` may set.
+    /// Starts a server at `address`. Must be called inside a namespace, whose removal kills the server. TSIG requires
+    /// the server's clock to match the signer's, so `environment` can set a fake clock.
     ///
     /// # Panics
-    /// As [`Knot::start`].
+    /// Panics if Knot is not installed or fails to start.
     pub fn start_at(address: Ipv4Addr, environment: BTreeMap<String, String>) -> Self {
-        let start = Start {
+        let options = Start {
             end: End::Namespace,
             port: None,
             environment,
         };
-        Self::start_as(address, &start)
+        Self::start_as(address, &options)
     }
 
-    /// The same at the port where machines ask for names.
+    /// Like [`Self::start_at`], but listens on port 53, where system resolvers can reach it.
     ///
     /// # Panics
-    /// As [`Knot::start`].
+    /// Panics if Knot is not installed or fails to start.
     pub fn start_for_machines(address: Ipv4Addr) -> Self {
-        let start = Start {
+        let options = Start {
             end: End::Namespace,
             port: Some(53),
             environment: BTreeMap::new(),
         };
-        Self::start_as(address, &start)
+        Self::start_as(address, &options)
     }
 
-    fn start_as(ip: Ipv4Addr, start: &Start) -> Self {
+    fn start_as(ip: Ipv4Addr, options: &Start) -> Self {
         let directory = Arc::new(tempfile::tempdir().unwrap());
         let zone = format!(
             "example.com. 60 SOA ns.example.com. root.example.com. 1 60 60 60 60\n\
@@ -97,16 +95,16 @@ impl Knot {
         );
         std::fs::write(directory.path().join("example.com.zone"), zone).unwrap();
         for _ in 0..TRIES {
-            let address = start
+            let address = options
                 .port
                 .map_or_else(|| free(ip), |port| (ip, port).into());
             write_config(directory.path(), address);
-            let child = run(directory.path(), start);
+            let child = run(directory.path(), options);
             let mut knot = Self {
                 child,
                 address,
                 directory: directory.clone(),
-                start: start.clone(),
+                start: options.clone(),
             };
             if knot.listens() {
                 return knot;
@@ -115,16 +113,15 @@ impl Knot {
         panic!("knotd could not bind a free port");
     }
 
-    /// Where it listens.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// The addresses that `name`, whole and with its last dot, has in the zone.
+    /// Returns the sorted A records of `name`, a fully qualified name with a trailing dot.
     pub fn addresses(&self, name: &str) -> Vec<String> {
-        let answer = self.read(&[name, "A"]);
+        let output = self.read(&[name, "A"]);
         // [example.com.] www.example.com. 5 A 192.0.2.1
-        let lines = answer.lines().filter(|line| line.contains(" A "));
+        let lines = output.lines().filter(|line| line.contains(" A "));
         let mut addresses: Vec<_> = lines
             .filter_map(|line| line.split_whitespace().last().map(str::to_owned))
             .collect();
@@ -132,66 +129,66 @@ impl Knot {
         addresses
     }
 
-    /// All TXT records of the zone, a line each.
+    /// Returns all TXT records of the zone, one line each.
     pub fn texts(&self) -> Vec<String> {
-        let answer = self.read(&[]);
-        let lines = answer.lines().filter(|line| line.contains(" TXT "));
+        let output = self.read(&[]);
+        let lines = output.lines().filter(|line| line.contains(" TXT "));
         lines.map(str::to_owned).collect()
     }
 
-    /// Has `records`, such as `A 192.0.2.1`, take the place of those of their types at `owner`, which is relative to the zone. A type
-    /// without data has none then.
+    /// Replaces the record sets of `owner`, a name relative to the zone, with `records` such as `A 192.0.2.1`. A type
+    /// without data deletes that record set.
     pub fn set(&self, owner: &str, records: &[&str]) {
         let types: BTreeSet<_> = records
             .iter()
             .filter_map(|record| record.split(' ').next())
             .collect();
         self.control(&["zone-begin", "example.com"]);
-        for kind in types {
-            // It may have none.
-            self.control(&["zone-unset", "example.com", owner, kind]);
+        for record_type in types {
+            // The record set may not exist, in which case this fails harmlessly.
+            self.control(&["zone-unset", "example.com", owner, record_type]);
         }
         for record in records {
-            let (kind, data) = record.split_once(' ').unwrap_or((record, ""));
+            let (record_type, data) = record.split_once(' ').unwrap_or((record, ""));
             if !data.is_empty() {
-                self.control(&["zone-set", "example.com", owner, "1", kind, data]);
+                self.control(&["zone-set", "example.com", owner, "1", record_type, data]);
             }
         }
         self.control(&["zone-commit", "example.com"]);
     }
 
-    fn read(&self, what: &[&str]) -> String {
-        self.control(&[&["zone-read", "example.com"], what].concat())
+    fn read(&self, filter: &[&str]) -> String {
+        self.control(&[&["zone-read", "example.com"], filter].concat())
     }
 
-    fn control(&self, words: &[&str]) -> String {
+    fn control(&self, arguments: &[&str]) -> String {
         let config = self.directory.path().join("knot.conf");
-        let mut ask = Command::new("knotc");
-        let answer = ask.arg("-c").arg(config).args(words).output().unwrap();
-        String::from_utf8_lossy(&answer.stdout).into_owned()
+        let mut command = Command::new("knotc");
+        let output = command.arg("-c").arg(config).args(arguments).output().unwrap();
+        String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
-    /// Ends it, and leaves what it has.
+    /// Kills the server but keeps its data.
     pub fn stop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 
-    /// Starts it again where it was.
+    /// Restarts the server with the same address and data.
     pub fn start_again(&mut self) {
         self.child = run(self.directory.path(), &self.start);
         assert!(self.listens(), "knotd failed to restart");
     }
 
-    /// Waits until it takes connections, or ends.
+    /// Waits until the server accepts connections. Returns `false` if it exits instead.
     fn listens(&mut self) -> bool {
-        let end = Instant::now() + LIMIT;
-        while Instant::now() < end {
+        let deadline = Instant::now() + LIMIT;
+        while Instant::now() < deadline {
             if self.child.try_wait().unwrap().is_some() {
                 return false;
             }
-            let limit = Duration::from_millis(50);
-            if TcpStream::connect_timeout(&self.address, limit).is_ok() {
+            let timeout = Duration::from_millis(50);
+            if TcpStream::connect_timeout(&self.address, timeout).is_ok() {
                 return true;
             }
             std::thread::yield_now();
@@ -211,23 +208,23 @@ fn free(ip: Ipv4Addr) -> SocketAddr {
     listener.local_addr().unwrap()
 }
 
-fn run(directory: &Path, start: &Start) -> Child {
+fn run(directory: &Path, options: &Start) -> Child {
     let config = directory.join("knot.conf");
     let program = ["/usr/sbin/knotd", "/usr/bin/knotd"].map(PathBuf::from);
     let program = program.into_iter().find(|program| program.is_file());
     let program = program.expect("knotd should be installed; run `make test-deps`");
-    let mut command = match start.end {
+    let mut command = match options.end {
         End::Namespace => Command::new(program),
         End::Thread => {
-            let mut bound = Command::new("setpriv");
-            bound.args(["--pdeathsig", "KILL"]).arg(program);
-            bound
+            let mut setpriv = Command::new("setpriv");
+            setpriv.args(["--pdeathsig", "KILL"]).arg(program);
+            setpriv
         }
     };
     command
         .arg("-c")
         .arg(config)
-        .envs(&start.environment)
+        .envs(&options.environment)
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::null())
@@ -236,10 +233,10 @@ fn run(directory: &Path, start: &Start) -> Child {
 }
 
 fn write_config(directory: &Path, address: SocketAddr) {
-    let (at, port) = (address.ip(), address.port());
+    let (ip, port) = (address.ip(), address.port());
     let path = directory.display();
     let config = format!(
-        "server:\n  rundir: {path}\n  listen: {at}@{port}\n  udp-workers: 1\n  tcp-workers: 1\n  background-workers: 1\n\
+        "server:\n  rundir: {path}\n  listen: {ip}@{port}\n  udp-workers: 1\n  tcp-workers: 1\n  background-workers: 1\n\
          database:\n  storage: {path}\n\
          key:\n  - id: fleet\n    algorithm: hmac-sha256\n    secret: {SECRET}\n\
          \x20 - id: updater\n    algorithm: hmac-sha256\n    secret: {SECRET}\n\

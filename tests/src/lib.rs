@@ -1,41 +1,51 @@
-//! Whole fleets on real HAProxy, in network namespaces that the tests make and remove.
+//! The end-to-end test harness, which runs whole fleets with real HAProxy processes in network namespaces.
 //!
-//! A test builds a [`Fleet`]: a switch, one namespace for each node with its agent and its HAProxy, and one outside
-//! them for clients and servers. Each fault is a line: `fleet.kill_agent(1)`, `fleet.cut(2)`, `fleet.node(3).stop()`.
-//! What a test sees, it sees as users do: through the `hafleet` command and through requests to each HAProxy.
+//! A test builds a [`Fleet`]: a virtual switch, one namespace per [`Node`] with its agent and HAProxy, and an *outside*
+//! namespace for clients and backend servers. Injecting a fault takes one call, such as `fleet.kill_agent(1)`,
+//! `fleet.partition(2)` or `fleet.suspend_agent(3)`. Tests observe the fleet as users do: through the CLI
+//! ([`CliClient`]) and through HTTP requests to each HAProxy. A [`FaultRunner`] injects a [`Fault`] under load and
+//! checks that the fleet recovers.
 //!
-//! - [`machine`]: what a test needs of the machine, and what it says when that is missing.
-//! - [`namespace`], [`network`] and [`delay`]: namespaces, the switch between them, cuts, and paths that take time.
-//! - [`fleet`], [`node`], [`agent`], [`process`]: what runs in them, and what can be done to it.
-//! - [`systemd`]: one that really runs, with the agent's unit.
-//!   [`existing`]: machines whose HAProxy served before there was hafleet. [`package`]: the one that they install.
-//! - [`disk`] and [`clock`]: those of one agent, which can fail.
-//! - [`fault`] and [`trial`]: what is broken on purpose, and what has to hold all the same.
-//! - [`authority`] and [`client`]: certificates, and the `hafleet` command as a person runs it.
-//! - [`typed`]: somebody who types what a page of the manual says.
-//! - [`terminal`]: the command on a terminal, with somebody at the keys.
-//! - [`certificate`]: certificates of the traffic, and what clients are shown.
-//! - [`starve`]: processes that get little of the processor, and programs that keep it busy.
-//! - [`backend`], [`request`], [`load`], [`kept`]: servers, single requests, requests at a steady rate, and clients
-//!   that keep their connections.
-//! - [`spec`]: the specs that tests apply. [`day`]: how a fleet's spec changes in a day.
-//! - [`listed`]: servers that a source finds in a file. [`etcd`]: a real one.
-//! - [`knot`]: a real name server that takes updates. [`pebble`]: a real issuer of certificates, and
-//!   [`refusing`] one that makes none.
-//! - [`docker`]: a real engine of containers in a namespace.
-//! - [`elb`]: a fleet that clients of AWS manage. [`elastic`]: one on instances of EC2, with Elastic IPs.
-//! - [`aws`]: EC2, Auto Scaling and STS of moto, and faults of the wire before it.
-//! - [`moving`]: addresses that move between nodes.
-//! - [`published`]: a fleet whose names are in Route53, and what befalls both.
-//! - [`prometheus`]: a real one, that watches a fleet. [`statsd`]: a real receiver of StatsD.
-//! - [`demo`]: the demo as a user starts it.
-//! - [`released`]: what earlier releases offered and stored.
-//! - [`wire`]: what somebody hears who listens.
-//! - [`flood`]: bad connections by the thousands.
-//! - [`stranger`]: peers that say what no agent would. [`hearsay`]: what they say of others.
-//!   [`protobuf`]: how that is put.
+//! Guards kill the processes and remove the namespaces and files of a test when it finishes. If a test is killed, the
+//! next test removes its leftovers.
 //!
-//! Nothing outlives a test: guards kill and remove what it made, and the next test removes what a killed one left.
+//! # Infrastructure
+//!
+//! - [`host`]: the privileges and programs that tests need.
+//! - [`namespace`], [`network`], [`delay`]: namespaces, the switch, partitions and latency.
+//! - [`fleet`], [`node`], [`agent`], [`process`]: the fleet under test and its processes.
+//! - [`ca`], [`client`], [`terminal`]: identities, and the CLI with and without a terminal.
+//! - [`systemd`], [`site`], [`package`]: machines with a real systemd, and the Debian package that they install.
+//! - [`deadline`], [`scratch`]: polling with timeouts, and temporary directories.
+//!
+//! # Traffic and specs
+//!
+//! - [`backend`], [`request`], [`load`], [`keep_alive`]: HTTP servers, single requests and load generators.
+//! - [`certificate`]: TLS certificates for frontends.
+//! - [`spec`], [`day`]: basic specs, and a day's worth of realistic spec changes.
+//!
+//! # Fault injection
+//!
+//! - [`fault`], [`fault_runner`]: the faults, and the guarantees that must hold despite them.
+//! - [`disk`], [`clock`], [`cpu`]: failing disks, clock skew and CPU starvation.
+//! - [`flood`], [`raw_peer`], [`forged_gossip`], [`protobuf`]: connection floods and misbehaving peers.
+//! - [`packet_capture`]: a record of the packets in a namespace.
+//!
+//! # External services
+//!
+//! - [`server_list`], [`etcd`], [`docker`]: service discovery sources.
+//! - [`knot`]: a DNS server that accepts dynamic updates.
+//! - [`pebble`], [`failing_acme`]: a working ACME CA, and one that rejects every order.
+//! - [`aws`]: mocks of EC2, Auto Scaling, STS and Route 53, with fault injection.
+//! - [`prometheus`], [`statsd`]: metrics collectors.
+//!
+//! # Feature fixtures
+//!
+//! - [`vip`], [`elastic_ip`], [`dns_fleet`]: fleets with VIPs, Elastic IPs or DNS records.
+//! - [`elb`]: a fleet that is managed through the ELB-compatible API.
+//! - [`demo`]: `hafleet demo`.
+//! - [`doc_runner`]: executes the commands on a page of the manual.
+//! - [`released`]: the interfaces and stored data of earlier releases.
 
 #![allow(
     clippy::unwrap_used,

@@ -1,4 +1,4 @@
-//! A list of servers in a file, which the source `file` reads.
+//! A JSON list of servers for the `file` discovery source.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -6,14 +6,14 @@ use std::path::{Path, PathBuf};
 
 use crate::scratch::Scratch;
 
-/// A file that lists servers. All nodes of a fleet see it, since they share one file system.
+/// A server list on disk. All nodes can read it, because they share a file system.
 #[derive(Debug)]
 pub struct List {
     path: PathBuf,
 }
 
 impl List {
-    /// A list that does not exist yet, in a directory of its own.
+    /// Reserves a path in a new directory, without creating the file.
     pub fn new(scratch: &Scratch) -> Self {
         let directory = scratch.new_path("listed");
         fs::create_dir(&directory).expect("scratch subdirectory should be created");
@@ -22,12 +22,11 @@ impl List {
         }
     }
 
-    /// Where it is.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Lists `servers` from now on, each called `s` and its port. Nobody reads half of it.
+    /// Replaces the list atomically. Each server is named `s<port>`.
     pub fn write(&self, servers: impl IntoIterator<Item = SocketAddr>) {
         let server = |server: SocketAddr| {
             let name = format!("s{}", server.port());
@@ -39,21 +38,20 @@ impl List {
         fs::rename(next, &self.path).expect("server list should be replaced");
     }
 
-    /// Takes it away, which is an error of the source and no empty list.
+    /// Deletes the file, which the source treats as an error rather than as an empty list.
     pub fn remove(&self) {
         fs::remove_file(&self.path).expect("server list should exist");
     }
 
-    /// A spec whose backend `app` has the listed servers and no others, with further `lines` of its part `discovery`.
-    /// They are asked each second.
+    /// Returns a spec whose backend `app` gets its servers from this file. See [`spec_with_source`].
     pub fn spec(&self, lines: &[&str]) -> String {
         let source = format!("file: {{ path: {} }}", self.path.display());
         spec_of(&source, lines)
     }
 }
 
-/// A spec whose backend `app` has the servers of `source` and no others, with further `lines` of its part `discovery`.
-/// The source is asked each second, if it is one that is asked.
+/// Returns a spec whose backend `app` gets all its servers from `source`, with additional `lines` in the `discovery`
+/// section. The poll interval is one second.
 pub fn spec_of(source: &str, lines: &[&str]) -> String {
     let lines: String = lines.iter().map(|line| format!("  {line}\n")).collect();
     format!(

@@ -1,7 +1,7 @@
-//! Requests at a steady rate, whatever becomes of the earlier ones.
+//! An open-loop load generator that sends requests at a constant rate.
 //!
-//! The loop is open: each request has its scheduled time, and its latency counts from then. A server that stalls
-//! delays the answers, not the questions, so that a stall shows in full in the percentiles.
+//! Each request has a scheduled time, from which its latency is measured. A stalled server therefore does not delay
+//! later requests, and the stall shows fully in the percentiles.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,38 +18,37 @@ use tokio::time::{Instant, sleep_until};
 use crate::namespace::Namespace;
 use crate::request::{Fault, ask, runtime};
 
-/// How long one request may take. Longer than two retries of a lost SYN.
+/// The timeout of one request, which allows for two retransmissions of a lost SYN.
 const LIMIT: Duration = Duration::from_secs(8);
 
-/// What to ask, and how often.
 #[derive(Debug, Clone)]
 pub struct Plan {
-    /// Asked in turn.
+    /// The addresses to send requests to, in round-robin order.
     pub targets: Vec<SocketAddr>,
-    /// Requests a second over all targets.
+    /// The total number of requests per second across all targets.
     pub rate: u32,
 }
 
-/// Requests under way. They end when it is stopped or dropped.
+/// A running load generator, which stops on drop.
 #[derive(Debug)]
 pub struct Load {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<Outcome>>,
 }
 
-/// What became of the requests.
+/// The results of a load generator's requests.
 #[derive(Debug, Clone)]
 pub struct Outcome {
-    /// Requests begun.
+    /// The number of requests started.
     pub sent: u64,
-    /// Those that failed, by kind.
+    /// The number of failed requests, by error.
     pub faults: BTreeMap<Fault, u64>,
-    /// Microseconds from the scheduled time to the whole answer, of those that succeeded.
+    /// The latency of successful requests in microseconds, from the scheduled time to the end of the response.
     pub latency: Histogram<u64>,
 }
 
 impl Load {
-    /// Begins to ask from inside `namespace`.
+    /// Starts sending requests from `namespace`.
     pub fn start(namespace: &Namespace, plan: Plan) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
@@ -60,7 +59,7 @@ impl Load {
         }
     }
 
-    /// Begins no more requests, waits for those under way, and says what became of all.
+    /// Stops sending, waits for requests in flight, and returns the results.
     pub fn stop(mut self) -> Outcome {
         self.stop.store(true, Ordering::Relaxed);
         let thread = self.thread.take().expect("load should be stopped only once");
@@ -69,15 +68,15 @@ impl Load {
             .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
-    /// The same, where no request may have failed.
+    /// Like [`Self::stop`], but requires that all requests succeeded.
     ///
     /// # Panics
-    /// When one has.
+    /// Panics if a request failed.
     #[track_caller]
     pub fn stop_whole(self) -> Outcome {
-        let outcome = self.stop();
-        assert_eq!(outcome.failed(), 0, "{outcome}");
-        outcome
+        let stats = self.stop();
+        assert_eq!(stats.failed(), 0, "{stats}");
+        stats
     }
 }
 
@@ -91,27 +90,27 @@ impl Drop for Load {
 }
 
 async fn run(plan: Plan, stopped: &AtomicBool) -> Outcome {
-    let mut outcome = Outcome::default();
-    let mut under_way = JoinSet::new();
-    let (begun, interval) = (Instant::now(), Duration::from_secs(1) / plan.rate);
+    let mut stats = Outcome::default();
+    let mut in_flight = JoinSet::new();
+    let (start, interval) = (Instant::now(), Duration::from_secs(1) / plan.rate);
     for (number, target) in plan.targets.iter().cycle().enumerate() {
-        let scheduled = begun + interval * u32::try_from(number).unwrap_or(u32::MAX);
+        let scheduled = start + interval * u32::try_from(number).unwrap_or(u32::MAX);
         sleep_until(scheduled).await;
         if stopped.load(Ordering::Relaxed) {
             break;
         }
         let target = *target;
-        under_way
+        in_flight
             .spawn(async move { (ask(target, "/", LIMIT).await.map(drop), scheduled.elapsed()) });
-        outcome.sent += 1;
-        while let Some(finished) = under_way.try_join_next() {
-            outcome.count(finished.expect("request task should not panic"));
+        stats.sent += 1;
+        while let Some(finished) = in_flight.try_join_next() {
+            stats.count(finished.expect("request task should not panic"));
         }
     }
-    while let Some(finished) = under_way.join_next().await {
-        outcome.count(finished.expect("request task should not panic"));
+    while let Some(finished) = in_flight.join_next().await {
+        stats.count(finished.expect("request task should not panic"));
     }
-    outcome
+    stats
 }
 
 impl Default for Outcome {
@@ -127,21 +126,21 @@ impl Default for Outcome {
 }
 
 impl Outcome {
-    fn count(&mut self, (result, took): (Result<(), Fault>, Duration)) {
+    fn count(&mut self, (result, latency): (Result<(), Fault>, Duration)) {
         match result {
             Ok(()) => self
                 .latency
-                .saturating_record(u64::try_from(took.as_micros()).unwrap_or(u64::MAX)),
-            Err(fault) => *self.faults.entry(fault).or_default() += 1,
+                .saturating_record(u64::try_from(latency.as_micros()).unwrap_or(u64::MAX)),
+            Err(error) => *self.faults.entry(error).or_default() += 1,
         }
     }
 
-    /// Requests that failed in any way.
+    /// Returns the total number of failed requests.
     pub fn failed(&self) -> u64 {
         self.faults.values().sum()
     }
 
-    /// The latency that `percent` of the requests did not exceed.
+    /// Returns the latency at the given percentile.
     pub fn percentile(&self, percent: f64) -> Duration {
         Duration::from_micros(self.latency.value_at_percentile(percent))
     }
@@ -150,15 +149,15 @@ impl Outcome {
 impl fmt::Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} requests, {} failed", self.sent, self.failed())?;
-        for (fault, count) in &self.faults {
-            write!(f, ", {count} {fault}")?;
+        for (error, count) in &self.faults {
+            write!(f, ", {count} {error}")?;
         }
         let [p50, p99, p999] =
             [50.0, 99.0, 99.9].map(|percent| self.percentile(percent).as_secs_f64() * 1e3);
-        let most = Duration::from_micros(self.latency.max()).as_secs_f64() * 1e3;
+        let max = Duration::from_micros(self.latency.max()).as_secs_f64() * 1e3;
         write!(
             f,
-            "; latency p50 {p50:.1}, p99 {p99:.1}, p99.9 {p999:.1}, max {most:.1} ms"
+            "; latency p50 {p50:.1}, p99 {p99:.1}, p99.9 {p999:.1}, max {max:.1} ms"
         )
     }
 }

@@ -1,10 +1,10 @@
-//! What tests need of the machine: root for namespaces, the `hafleet` program, and a Python.
+//! Locates the binaries under test, and checks that the host has the privileges and programs that tests need.
 
 use std::env;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// Whether this process may make network namespaces; says why when it may not.
+/// Returns whether this process may create network namespaces. Prints the reason if not.
 pub fn can_make_namespaces() -> bool {
     let is_root = rustix::process::geteuid().is_root();
     if !is_root {
@@ -13,29 +13,29 @@ pub fn can_make_namespaces() -> bool {
     is_root
 }
 
-/// Sees that the programs are there that fleets in network namespaces need.
+/// Checks that this host can run fleets in network namespaces.
 ///
 /// # Panics
-/// When one is not, or this process may not use them.
+/// Panics if a program is missing or this process is not root.
 pub fn expect_programs() {
     assert!(can_make_namespaces(), "run this test as root");
     for program in ["ip", "nft", "haproxy"] {
-        let found = Command::new(program)
+        let status = Command::new(program)
             .arg("-V")
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .status();
         assert!(
-            found.is_ok(),
+            status.is_ok(),
             "{program} is not installed; `make test` installs what the tests need"
         );
     }
 }
 
-/// The `hafleet` program under test: `HAFLEET_BIN`, or the one built beside this test.
+/// Returns the path of the binary under test: `HAFLEET_BIN`, or the `hafleet` built next to this test.
 ///
 /// # Panics
-/// When it is not there.
+/// Panics if the binary does not exist.
 pub fn hafleet() -> PathBuf {
     if let Some(path) = env::var_os("HAFLEET_BIN") {
         let path = PathBuf::from(path);
@@ -46,17 +46,17 @@ pub fn hafleet() -> PathBuf {
         );
         return path;
     }
-    let own = env::current_exe().expect("path of the test binary should be available");
-    let beside = own
+    let test_binary = env::current_exe().expect("path of the test binary should be available");
+    let candidates = test_binary
         .ancestors()
         .skip(1)
         .take(2)
-        .map(|folder| folder.join("hafleet"));
-    let found = beside.into_iter().find(|path| path.is_file());
-    found.unwrap_or_else(|| {
+        .map(|directory| directory.join("hafleet"));
+    let binary = candidates.into_iter().find(|path| path.is_file());
+    binary.unwrap_or_else(|| {
         panic!(
             "no hafleet binary next to {}; `make test` and `make bench` build it first",
-            own.display()
+            test_binary.display()
         )
     })
 }
@@ -67,30 +67,29 @@ pub fn hafleet() -> PathBuf {
 /// Panics if it has not been built.
 pub fn hafleet_without_ec2() -> PathBuf {
     let path = hafleet().with_file_name("without-ec2/hafleet");
-    let place = path.display();
-    assert!(path.is_file(), "{place} is missing; run `make build-tests`");
+    let display_path = path.display();
+    assert!(path.is_file(), "{display_path} is missing; run `make build-tests`");
     path
 }
 
-/// The `hafleet` program of an earlier version: `HAFLEET_PREVIOUS`, which `make upgrade-test FROM=REVISION` builds. None
-/// where there is none, and then this version has to do for its own predecessor.
+/// Returns the binary of an earlier version, which `make upgrade-test FROM=REVISION` passes in `HAFLEET_PREVIOUS`.
+/// Without it, upgrade tests use the current version as its own predecessor.
 ///
 /// # Panics
-/// When it is not where it was said to be.
+/// Panics if the variable is set but the file does not exist.
 pub fn previous_hafleet() -> Option<PathBuf> {
     let Some(path) = env::var_os("HAFLEET_PREVIOUS").map(PathBuf::from) else {
         eprintln!("HAFLEET_PREVIOUS is not set; upgrading from the current version to itself");
         return None;
     };
-    let place = path.display();
+    let display_path = path.display();
     assert!(
         path.is_file(),
-        "HAFLEET_PREVIOUS is set to {place}, which is not a file"
+        "HAFLEET_PREVIOUS is set to {display_path}, which is not a file"
     );
     Some(path)
 }
 
-/// The root of the repository.
 pub fn repository() -> &'static Path {
     let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
     tests
@@ -98,13 +97,13 @@ pub fn repository() -> &'static Path {
         .expect("tests directory should have a parent")
 }
 
-/// The interpreter with grpcio and its tools; none when it is missing and that was allowed.
+/// Returns the Python interpreter with grpcio and grpcio-tools, or `None` if it is missing and the test may be skipped.
 ///
 /// # Panics
-/// When it is missing and `HAFLEET_ALLOW_SKIP` is not set.
+/// Panics if the interpreter is missing and `HAFLEET_ALLOW_SKIP` is not set.
 pub fn python() -> Option<PathBuf> {
-    let own = || repository().join(".tools/venv/bin/python");
-    let python = env::var_os("HAFLEET_PYTHON").map_or_else(own, PathBuf::from);
+    let default_path = || repository().join(".tools/venv/bin/python");
+    let python = env::var_os("HAFLEET_PYTHON").map_or_else(default_path, PathBuf::from);
     if python.is_file() {
         return Some(python);
     }
@@ -117,34 +116,34 @@ pub fn python() -> Option<PathBuf> {
     None
 }
 
-/// An HAProxy that has what came with the version `since` if the machine's own has not, or the other way round. `make haproxy-versions`
-/// puts them there; none where there is none.
+/// Returns an HAProxy binary on the other side of the version `since` from the host's default: at least that version if
+/// the default is older, and older otherwise. `make haproxy-versions` installs the candidates.
 pub fn other_haproxy(since: [u32; 2]) -> Option<PathBuf> {
-    let has_it = |program: &Path| {
-        let told = Command::new(program).arg("-v").output().ok()?;
-        let told = String::from_utf8_lossy(&told.stdout).into_owned();
-        let mut numbers = told.split(' ').nth(2)?.split('.').map(str::parse::<u32>);
+    let is_recent = |program: &Path| {
+        let output = Command::new(program).arg("-v").output().ok()?;
+        let output = String::from_utf8_lossy(&output.stdout).into_owned();
+        let mut numbers = output.split(' ').nth(2)?.split('.').map(str::parse::<u32>);
         Some([numbers.next()?.ok()?, numbers.next()?.ok()?] >= since)
     };
-    let own = has_it(Path::new("haproxy"));
-    let folder = repository().join(".tools/haproxy").read_dir().ok();
-    let programs = folder.into_iter().flatten().flatten();
+    let default_is_recent = is_recent(Path::new("haproxy"));
+    let entries = repository().join(".tools/haproxy").read_dir().ok();
+    let programs = entries.into_iter().flatten().flatten();
     let programs = programs.map(|version| version.path().join("bin/haproxy"));
     let mut programs = programs.chain(["/usr/sbin/haproxy".into()]);
-    let other = programs.find(|program| has_it(program).is_some_and(|found| Some(found) != own));
+    let other = programs.find(|program| is_recent(program).is_some_and(|recent| Some(recent) != default_is_recent));
     if other.is_none() {
         eprintln!("skipped: no suitable HAProxy version is installed; run `make haproxy-versions`");
     }
     other
 }
 
-/// Whether nftables can hold packets here, which is the only way for an agent that is not root. Some kernels are built without.
+/// Returns whether the kernel supports nftables queues, the only way for a non-root agent to hold packets.
 pub fn can_queue() -> bool {
     let rule = "add table inet t; add chain inet t c; add rule inet t c queue num 7 bypass";
-    let tried = Command::new("unshare").args(["-n", "nft", rule]).output();
-    let can = tried.is_ok_and(|tried| tried.status.success());
-    if !can {
+    let output = Command::new("unshare").args(["-n", "nft", rule]).output();
+    let is_supported = output.is_ok_and(|output| output.status.success());
+    if !is_supported {
         eprintln!("skipped hold-syn: this kernel does not support nftables queues");
     }
-    can
+    is_supported
 }
