@@ -22,13 +22,13 @@ impl Fleet {
         let mut log = OpenOptions::new();
         let log = log.create(true).append(true);
         let log = log.open(node.settings().home.join("vrrp.log"));
-        let log = log.expect("a log");
+        let log = log.expect("log file should be writable");
         let mut command = Command::new(hafleet());
         command
             .args(["vrrp", "--config"])
             .arg(node.settings().file())
             .stdin(Stdio::null())
-            .stdout(log.try_clone().expect("a second handle of the log"))
+            .stdout(log.try_clone().expect("log handle should be clonable"))
             .stderr(log);
         node.namespace().spawn(&mut command)
     }

@@ -78,7 +78,7 @@ impl Namespace {
     /// Starts `command` inside.
     pub fn spawn(&self, command: &mut Command) -> Child {
         let started = self.run(|| command.spawn());
-        started.unwrap_or_else(|error| panic!("{command:?} does not start: {error}"))
+        started.unwrap_or_else(|error| panic!("{command:?} failed to start: {error}"))
     }
 
     /// Runs `command` inside to its end and returns what it printed.
@@ -108,7 +108,7 @@ impl Namespace {
     }
 
     fn entry(&self) -> File {
-        File::open(self.path()).expect("the namespace's file is there as long as the namespace")
+        File::open(self.path()).expect("namespace file should exist")
     }
 }
 
@@ -120,7 +120,7 @@ impl Drop for Namespace {
 
 fn enter(entry: &File) {
     move_into_link_name_space(entry.as_fd(), Some(LinkNameSpaceType::Network))
-        .expect("entering a namespace");
+        .expect("setns should succeed");
 }
 
 /// Runs `ip` with `arguments`, and returns what it printed.
@@ -128,7 +128,7 @@ pub(crate) fn ip(arguments: &[&str]) -> String {
     let output = Command::new("ip")
         .args(arguments)
         .output()
-        .expect("ip starts");
+        .expect("ip should start");
     assert!(
         output.status.success(),
         "ip {arguments:?}: {}",

@@ -78,7 +78,7 @@ impl Network {
         ]);
         ip(&["-n", name, "link", "set", "eth0", "up"]);
         // The kernel brings a wire up some time after it was told to, and drops without a word what is sent until then.
-        wait_until("the wire carries", Duration::from_secs(10), || {
+        wait_until("the link is up and forwarding", Duration::from_secs(10), || {
             let port = ip(&["-n", switch, "-details", "link", "show", &port]);
             let end = ip(&["-n", name, "link", "show", "eth0"]);
             port.contains("state UP")

@@ -94,10 +94,10 @@ impl Node {
     /// Its agent is asked to leave, and has.
     pub fn terminate_agent(&self) {
         let agent = self.agent().take();
-        let status = agent.expect("an agent runs").terminate();
+        let status = agent.expect("agent should be running").terminate();
         assert!(
             status.success(),
-            "{} left with {status}:\n{}",
+            "{} exited with {status}:\n{}",
             self.id(),
             self.log_tail(20)
         );
@@ -130,7 +130,7 @@ impl Node {
     /// # Panics
     /// When it runs on.
     pub fn wait_ended(&self) -> String {
-        wait_until("an agent ends by itself", Duration::from_secs(30), || {
+        wait_until("the agent exits on its own", Duration::from_secs(30), || {
             !self.has_agent()
         });
         self.log_tail(5)
@@ -138,7 +138,7 @@ impl Node {
 
     /// Does something with its running agent.
     pub fn with_agent<T>(&self, work: impl FnOnce(&mut Agent) -> T) -> T {
-        work(self.agent().as_mut().expect("an agent runs"))
+        work(self.agent().as_mut().expect("agent should be running"))
     }
 
     /// All its HAProxies: one, and more for a moment around a reload.
@@ -152,7 +152,7 @@ impl Node {
     /// Its HAProxy, once there is exactly one.
     pub fn haproxy(&self) -> Process {
         wait_for(
-            "a node has one HAProxy",
+            "the node has exactly one HAProxy process",
             Duration::from_secs(20),
             || match self.haproxies().as_slice() {
                 [one] => Ok(one.clone()),
@@ -169,7 +169,7 @@ impl Node {
     /// Waits until its agent has logged `words`.
     pub fn wait_logged(&self, words: &str) {
         let limit = Duration::from_secs(30);
-        wait_for("an agent logs what it has to", limit, || {
+        wait_for("the agent logs the expected message", limit, || {
             let text = self.log_tail(usize::MAX);
             if text.contains(words) {
                 Ok::<_, String>(())

@@ -105,7 +105,7 @@ impl Pebble {
         let program = repository().join(".tools/pebble/pebble");
         assert!(
             program.is_file(),
-            "{} is not there: `make test-tools` installs it",
+            "{} is missing; run `make test-tools`",
             program.display()
         );
         let key = KeyPair::generate().unwrap();
@@ -123,7 +123,7 @@ impl Pebble {
         }});
         let settings = scratch.file("pebble.json", &settings.to_string());
         let path = scratch.new_path("pebble.log");
-        let log = std::fs::File::create(&path).expect("a file");
+        let log = std::fs::File::create(&path).expect("file should be writable");
         let mut command = Command::new(program);
         command
             .args(["-strict", "-config"])
@@ -132,10 +132,10 @@ impl Pebble {
             .env("PEBBLE_VA_NOSLEEP", "1")
             .envs(told.environment.iter().copied())
             .stdin(Stdio::null())
-            .stderr(log.try_clone().expect("a file"))
+            .stderr(log.try_clone().expect("file should be writable"))
             .stdout(log);
         let child = namespace.spawn(&mut command);
-        wait_until("pebble answers", Duration::from_secs(30), || {
+        wait_until("Pebble accepts connections", Duration::from_secs(30), || {
             namespace.run(|| TcpStream::connect((address, PORT)).is_ok())
         });
         Self {

@@ -36,7 +36,7 @@ impl Process {
         let Ok(wanted) = rustix::fs::stat(namespace) else {
             return Vec::new();
         };
-        let entries = fs::read_dir("/proc").expect("/proc is mounted");
+        let entries = fs::read_dir("/proc").expect("/proc should be mounted");
         let ids = entries
             .flatten()
             .filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
@@ -60,7 +60,7 @@ impl Process {
     /// Kills it and waits until it is gone.
     pub fn kill(&self) {
         self.signal(Signal::KILL);
-        wait_until("a killed process ends", Duration::from_secs(10), || {
+        wait_until("the killed process exits", Duration::from_secs(10), || {
             !self.is_running()
         });
     }

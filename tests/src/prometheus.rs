@@ -33,8 +33,8 @@ pub fn token_of(settings: &Settings) -> PathBuf {
 
 /// Writes [`TOKEN`] for its owner alone.
 pub fn write_token(file: &Path) {
-    fs::write(file, TOKEN).expect("a token");
-    fs::set_permissions(file, fs::Permissions::from_mode(0o600)).expect("a private token");
+    fs::write(file, TOKEN).expect("token file should be writable");
+    fs::set_permissions(file, fs::Permissions::from_mode(0o600)).expect("token file mode should be settable");
 }
 
 /// How soon alerts fire.
@@ -57,10 +57,10 @@ impl<'a> Prometheus<'a> {
     /// Starts it with the delivered files. It looks for agents, scrapes them and follows the rules each second.
     pub fn start(fleet: &'a Fleet, pace: Pace) -> Self {
         let directory = fleet.scratch().new_path("prometheus");
-        fs::create_dir(&directory).expect("a directory");
+        fs::create_dir(&directory).expect("directory should be accessible");
         let delivered = |name: &str| {
             let file = repository().join("deploy/prometheus").join(name);
-            fs::read_to_string(file).expect("a delivered file")
+            fs::read_to_string(file).expect("file in deploy/prometheus should be readable")
         };
         let mut rules = String::new();
         for line in delivered("hafleet.rules.yml").lines() {
@@ -72,9 +72,9 @@ impl<'a> Prometheus<'a> {
                 }
                 _ => line.to_owned(),
             };
-            writeln!(rules, "{line}").expect("text takes text");
+            writeln!(rules, "{line}").expect("writing to a String cannot fail");
         }
-        fs::write(directory.join("hafleet.rules.yml"), rules).expect("a file");
+        fs::write(directory.join("hafleet.rules.yml"), rules).expect("file should be writable");
         let token = directory.join("token");
         write_token(&token);
         let authority = fleet.authority().directory().join("ca.pem");
@@ -94,7 +94,7 @@ impl<'a> Prometheus<'a> {
         }
         let config = format!("global: {{scrape_interval: 1s, evaluation_interval: 1s}}\n{config}");
         let file = directory.join("prometheus.yml");
-        fs::write(&file, config).expect("a file");
+        fs::write(&file, config).expect("file should be writable");
         let mut command = Command::new("prometheus");
         command
             .arg(format!("--config.file={}", file.display()))

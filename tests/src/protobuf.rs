@@ -2,7 +2,7 @@
 
 /// A field of bytes, of text, or of another message.
 pub fn field(number: u8, bytes: &[u8]) -> Vec<u8> {
-    let len = u64::try_from(bytes.len()).expect("a length");
+    let len = u64::try_from(bytes.len()).expect("length should fit in u64");
     [&[number << 3 | 2][..], &varint(len), bytes].concat()
 }
 
@@ -14,9 +14,9 @@ pub fn varying(number: u8, value: u64) -> Vec<u8> {
 fn varint(mut value: u64) -> Vec<u8> {
     let mut bytes = Vec::new();
     while value >= 0x80 {
-        bytes.push(u8::try_from(value & 0x7f).expect("seven bits") | 0x80);
+        bytes.push(u8::try_from(value & 0x7f).expect("seven bits should fit in a byte") | 0x80);
         value >>= 7;
     }
-    bytes.push(u8::try_from(value).expect("seven bits"));
+    bytes.push(u8::try_from(value).expect("seven bits should fit in a byte"));
     bytes
 }

@@ -149,7 +149,7 @@ impl Published {
     #[track_caller]
     pub fn drain(&self, verb: &str, number: usize, through: &[usize]) {
         let id = self.fleet.node(number).id();
-        wait_for("a node is drained", PATIENCE, || {
+        wait_for("the node command succeeds", PATIENCE, || {
             let client = self.fleet.client_as("ada", through);
             let finished = client.run(&["node", verb, id]);
             match finished.code {
@@ -163,7 +163,7 @@ impl Published {
     #[track_caller]
     pub fn wait_unfit(&self, number: usize, words: &str) {
         let id = self.fleet.node(number).id();
-        wait_for("a node says why it does not lead", PATIENCE, || {
+        wait_for("the node reports why it is unfit to lead", PATIENCE, || {
             let status = self.fleet.status_of(number)?;
             let mut nodes = status.nodes.iter();
             let unfit = nodes.find(|node| node.id == id).map(|node| &node.unfit);
@@ -188,11 +188,11 @@ impl Published {
             let mut numbers = numbers.iter();
             numbers.any(|number| self.fleet.node(*number).id() == id)
         };
-        wait_for("the next leader holds the name", PATIENCE, || {
+        wait_for("the next leader owns the name", PATIENCE, || {
             let (found, holder) = self.holder();
             match found > term && is_one(&holder) {
                 true => Ok(()),
-                false => Err(format!("{holder} in term {found}, after {term}")),
+                false => Err(format!("owned by {holder} in term {found}; expected a term after {term}")),
             }
         });
     }
@@ -215,11 +215,11 @@ impl Published {
     pub fn wait_published(&self, numbers: &[usize]) {
         let address = |number: &usize| self.fleet.node(*number).address().to_string();
         let wanted: Vec<_> = numbers.iter().map(address).collect();
-        wait_for("DNS has the nodes in service", PATIENCE, || {
+        wait_for("DNS lists the expected nodes", PATIENCE, || {
             let found = self.addresses();
             match found == wanted {
                 true => Ok(()),
-                false => Err(format!("{found:?}, not {wanted:?}")),
+                false => Err(format!("got {found:?}; expected {wanted:?}")),
             }
         });
     }
@@ -240,7 +240,7 @@ impl Published {
         number: usize,
         condition: impl Fn(&v1::ListDnsResponse) -> bool,
     ) -> v1::ListDnsResponse {
-        wait_for("publication says what it has to", PATIENCE, || {
+        wait_for("`hafleet dns` reports the expected state", PATIENCE, || {
             let client = self.fleet.client_of(number);
             let finished = client.run(&["dns", "--output", "json"]);
             if finished.code != Some(0) {
@@ -258,10 +258,10 @@ impl Published {
     #[track_caller]
     pub fn wait_under_way(&self, number: usize) {
         let address = self.fleet.node(number).address();
-        wait_for("a write is under way", PATIENCE, || {
+        wait_for("the recorder holds a batch", PATIENCE, || {
             match self.witness().holds(address) {
                 true => Ok(()),
-                false => Err("none came"),
+                false => Err("no batch has arrived"),
             }
         });
     }
@@ -270,7 +270,7 @@ impl Published {
     #[track_caller]
     pub fn wait_refused(&self, number: usize) {
         let address = self.fleet.node(number).address();
-        wait_for("the server refuses a late write", PATIENCE, || {
+        wait_for("Route 53 rejects a stale batch", PATIENCE, || {
             let batches = self.witness().batches();
             let is_refused = batches
                 .iter()

@@ -181,7 +181,7 @@ pub fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .expect("a runtime for a thread")
+        .expect("runtime should build")
 }
 
 #[cfg(test)]

@@ -28,7 +28,7 @@ impl Scratch {
         let directory = tempfile::Builder::new()
             .prefix(&prefix)
             .tempdir()
-            .expect("a temporary directory");
+            .expect("temporary directory should be created");
         Self {
             directory,
             files: AtomicU32::new(0),
@@ -43,14 +43,14 @@ impl Scratch {
     /// A directory in it.
     pub fn directory(&self, name: &str) -> PathBuf {
         let path = self.path().join(name);
-        fs::create_dir_all(&path).expect("a directory in the temporary one");
+        fs::create_dir_all(&path).expect("scratch subdirectory should be created");
         path
     }
 
     /// A new file in it with `content`, whose name ends with `ending`.
     pub fn file(&self, ending: &str, content: &str) -> PathBuf {
         let path = self.new_path(ending);
-        fs::write(&path, content).expect("a file in the temporary directory");
+        fs::write(&path, content).expect("scratch file should be writable");
         path
     }
 

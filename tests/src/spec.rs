@@ -19,21 +19,21 @@ pub fn marked(marker: &str, servers: &[SocketAddr]) -> String {
 pub fn on_ports(marker: &str, ports: &[u16], servers: &[SocketAddr]) -> String {
     let mut text = String::from("version: 1\nfrontends:\n  - name: web\n    binds:\n");
     for port in ports {
-        writeln!(text, "      - {{ address: node, port: {port} }}").expect("text takes text");
+        writeln!(text, "      - {{ address: node, port: {port} }}").expect("writing to a String cannot fail");
     }
     write!(
         text,
         "    default_backend: app\n    raw:\n      - http-response set-header {MARKER} {marker}\n\
          backends:\n  - name: app\n    servers:\n"
     )
-    .expect("text takes text");
+    .expect("writing to a String cannot fail");
     for (number, server) in servers.iter().enumerate() {
         let (address, port) = (server.ip(), server.port());
         writeln!(
             text,
             "      - {{ name: s{number}, address: {address}, port: {port} }}"
         )
-        .expect("text takes text");
+        .expect("writing to a String cannot fail");
     }
     text
 }

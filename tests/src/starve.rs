@@ -44,7 +44,7 @@ impl Starved {
                 how: How::Groups(groups),
             },
             Err(error) => {
-                eprintln!("no control groups ({error}): processes are starved by signals");
+                eprintln!("cannot create cgroups ({error}); throttling processes with signals");
                 Self::by_signals(processes, percent)
             }
         }
@@ -162,7 +162,7 @@ fn remove(group: &Path) {
         }
         fs::remove_dir(group).is_ok() || !group.exists()
     };
-    wait_until("a control group is empty", Duration::from_secs(10), empty);
+    wait_until("the cgroup is empty", Duration::from_secs(10), empty);
 }
 
 /// Programs that keep processors busy, until this is dropped.
@@ -181,7 +181,7 @@ impl Busy {
                 .args(["-c", "while :; do :; done"])
                 .stdin(Stdio::null())
                 .spawn()
-                .expect("a shell")
+                .expect("shell should start")
         };
         Self {
             programs: (0..count).map(|_| spin()).collect(),

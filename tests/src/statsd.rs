@@ -37,7 +37,7 @@ impl Statsd {
         let program = repository().join(".tools/statsd/node_modules/statsd/stats.js");
         assert!(
             program.is_file(),
-            "{} is not there: `make test-tools` installs it",
+            "{} is missing; run `make test-tools`",
             program.display()
         );
         let backend = repository().join("tests/js/statsd_backend.js");
@@ -46,7 +46,7 @@ impl Statsd {
         );
         let settings = scratch.file("statsd.js", &settings);
         let told = scratch.new_path("statsd.told");
-        let output = fs::File::create(&told).expect("a file");
+        let output = fs::File::create(&told).expect("file should be writable");
         let mut command = Command::new("node");
         command.arg(program).arg(settings).stdout(output);
         Self {
@@ -123,14 +123,14 @@ pub fn over_reloads(fleet: &Fleet, reloads: u32, rate: u32) -> Compared {
     fleet.wait_applied(&[1], &revision);
     fleet.wait_served_by(&[1], "before");
     // What was pushed before the receiver listened is lost.
-    wait_for("the receiver counts", PATIENCE, || {
+    wait_for("StatsD receives the counter", PATIENCE, || {
         fleet.ask(1).map_err(|fault| fault.to_string())?;
         let counted = statsd.counted(&name);
         (counted > 0.0)
             .then_some(())
             .ok_or("nothing yet".to_owned())
     });
-    let before = settled("the first figures have come");
+    let before = settled("the counter is stable before the reloads");
     let plan = Plan {
         targets: vec![node.traffic()],
         rate,
@@ -141,11 +141,11 @@ pub fn over_reloads(fleet: &Fleet, reloads: u32, rate: u32) -> Compared {
         fleet.wait_applied(&[1], &revision);
     }
     let outcome = load.stop();
-    let told = settled("the last figures have come") - before;
+    let told = settled("the counter is stable after the reloads") - before;
     #[expect(
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss,
-        reason = "a count of answers"
+        reason = "the value is a count of responses"
     )]
     let told = told as u64;
     Compared {

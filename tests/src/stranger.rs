@@ -38,7 +38,7 @@ impl<'a> Stranger<'a> {
     pub fn elsewhere(home: &'a Namespace, identity: &Path) -> Self {
         hafleet_identity::install_default_provider();
         let credentials =
-            Credentials::load(&IdentityFiles::from_directory(identity)).expect("an identity");
+            Credentials::load(&IdentityFiles::from_directory(identity)).expect("identity should load");
         Self { home, credentials }
     }
 
@@ -47,18 +47,18 @@ impl<'a> Stranger<'a> {
         let config = self
             .credentials
             .client_config(Expected::AnyNode)
-            .expect("a TLS configuration");
+            .expect("TLS configuration should be valid");
         let connector = tokio_rustls::TlsConnector::from(Arc::clone(&config));
         self.inside(async {
             let address = target.address();
             let stream = TcpStream::connect(target.endpoint())
                 .await
-                .expect("an agent listens");
+                .expect("agent should be listening");
             let name = ServerName::IpAddress(std::net::IpAddr::from(address).into());
             let mut stream = connector
                 .connect(name, stream)
                 .await
-                .expect("an agent takes the certificate");
+                .expect("agent should accept the certificate");
             let (mut answer, mut buffer) = (Vec::new(), [0; 4096]);
             let _ = stream.write_all(bytes).await;
             while let Ok(Ok(length @ 1..)) = timeout(LIMIT, stream.read(&mut buffer)).await {
@@ -71,7 +71,7 @@ impl<'a> Stranger<'a> {
     /// Sends `bytes` to the agent of `target` inside TLS as far as it takes them, and waits for nothing.
     pub fn throw(&self, target: &Node, bytes: &[u8]) {
         let config = self.credentials.client_config(Expected::AnyNode);
-        let connector = tokio_rustls::TlsConnector::from(config.expect("a TLS configuration"));
+        let connector = tokio_rustls::TlsConnector::from(config.expect("TLS configuration should be valid"));
         let name = ServerName::IpAddress(std::net::IpAddr::from(target.address()).into());
         let thrown = async {
             let stream = TcpStream::connect(target.endpoint()).await?;
@@ -108,7 +108,7 @@ impl<'a> Stranger<'a> {
                 Messages(messages),
             );
             let call = client.streaming(Request::new(messages), path, Verbatim);
-            let late = || Status::deadline_exceeded("the stranger waited no longer");
+            let late = || Status::deadline_exceeded("timed out waiting for the agent's response");
             let response = timeout(LIMIT, call).await.map_err(|_| late())??;
             let message = timeout(LIMIT, response.into_inner().message())
                 .await
@@ -131,12 +131,12 @@ impl<'a> Stranger<'a> {
         let caller = person.map(|person| {
             let certificate = IdentityFiles::from_directory(person).certificate;
             let vouched = self.credentials.vouch_for_holder_in(&certificate);
-            let (identity, certificate) = vouched.expect("a person of the fleet");
+            let (identity, certificate) = vouched.expect("identity should belong to a user of the fleet");
             Caller::vouched(identity, certificate, ([192, 0, 2, 1], 4711).into())
         });
         let call = async {
             let connected = connect(&self.credentials, &target.endpoint(), Expected::AnyNode).await;
-            let channel = connected.expect("an agent answers").channel;
+            let channel = connected.expect("agent should accept the connection").channel;
             let mut request = Request::new(v1::AcceptLeaveRequest {
                 generation,
                 ..Default::default()

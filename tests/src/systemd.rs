@@ -41,7 +41,7 @@ impl Systemd {
         match Self::try_boot(namespace, directory) {
             Ok(booted) => Some(booted),
             Err(reason) => {
-                eprintln!("left out: systemd cannot be booted in namespaces here: {reason}");
+                eprintln!("skipped: this host cannot boot systemd in namespaces: {reason}");
                 None
             }
         }
@@ -51,15 +51,15 @@ impl Systemd {
         if !Path::new(SYSTEMD).exists() {
             return Err(format!("{SYSTEMD} is not installed"));
         }
-        let hierarchy = control_groups().ok_or("control groups of version 2 are not mounted")?;
+        let hierarchy = control_groups().ok_or("cgroup v2 is not mounted")?;
         sweep(&hierarchy);
         let group = hierarchy.join(format!("{}-{}", own_name(), namespace.name()));
         fs::create_dir(&group).map_err(|error| format!("{}: {error}", group.display()))?;
         write_targets(&directory.join("files/units"));
         let script = directory.join("boot.sh");
-        fs::write(&script, BOOT).expect("a script");
+        fs::write(&script, BOOT).expect("boot script should be writable");
         let log = directory.join("boot.log");
-        let said = fs::File::create(&log).expect("a log");
+        let said = fs::File::create(&log).expect("log file should be writable");
         let mut command = Command::new("sh");
         command
             .arg("-c")
@@ -70,7 +70,7 @@ impl Systemd {
             .arg(&group)
             .args([&script, directory, &hafleet()])
             .stdin(Stdio::null())
-            .stdout(said.try_clone().expect("a log"))
+            .stdout(said.try_clone().expect("log file should be writable"))
             .stderr(said);
         let mut child = namespace.spawn(&mut command);
         let first = wait_for("systemd boots", PATIENCE, || {
@@ -142,11 +142,11 @@ impl Systemd {
     /// Writes its file `path`, for everybody to read.
     pub fn write(&self, path: &str, text: &str) {
         let path = self.file(path);
-        fs::create_dir_all(path.parent().expect("a file has a directory")).expect("a directory");
-        let mut file = fs::File::create(&path).expect("a file");
+        fs::create_dir_all(path.parent().expect("path should have a parent")).expect("directory should be accessible");
+        let mut file = fs::File::create(&path).expect("file should be writable");
         file.set_permissions(fs::Permissions::from_mode(0o644))
-            .expect("a file of one's own");
-        file.write_all(text.as_bytes()).expect("a file");
+            .expect("file mode should be settable");
+        file.write_all(text.as_bytes()).expect("file should be writable");
     }
 }
 
@@ -162,13 +162,13 @@ impl Drop for Systemd {
 
 /// The units that bring the machine up, without anything in them.
 fn write_targets(units: &Path) {
-    fs::create_dir_all(units).expect("a directory for units");
+    fs::create_dir_all(units).expect("unit directory should be created");
     for target in TARGETS {
         let text = format!("[Unit]\nDescription={target}\nDefaultDependencies=no\n");
-        fs::write(units.join(format!("{target}.target")), text).expect("a unit");
+        fs::write(units.join(format!("{target}.target")), text).expect("unit file should be writable");
     }
     let machine = "[Unit]\nDescription=machine\nRequires=multi-user.target\n";
-    fs::write(units.join("machine.target"), machine).expect("a unit");
+    fs::write(units.join("machine.target"), machine).expect("unit file should be writable");
 }
 
 fn read(log: &Path) -> String {
@@ -203,7 +203,7 @@ fn sweep(hierarchy: &Path) {
 
 fn in_machine(first: &Process, program: &str, words: &[&str]) -> Output {
     let output = inside(first, program).args(words).output();
-    output.expect("nsenter starts")
+    output.expect("nsenter should start")
 }
 
 fn inside(first: &Process, program: &str) -> Command {

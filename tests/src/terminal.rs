@@ -66,7 +66,7 @@ impl Terminal {
             .stderr(Stdio::null());
         let process = match client.namespace {
             Some(namespace) => namespace.spawn(&mut script),
-            None => script.spawn().expect("script starts"),
+            None => script.spawn().expect("script should start"),
         };
         Self {
             process,
@@ -135,7 +135,7 @@ impl Terminal {
     /// Waits until `words` are on the terminal.
     #[track_caller]
     pub fn wait_shown(&self, words: &str) {
-        wait_for("it is on the screen", PATIENCE, || {
+        wait_for("the text appears on the screen", PATIENCE, || {
             let shown = self.shown();
             match shown.contains(words) {
                 true => Ok(()),
@@ -148,8 +148,8 @@ impl Terminal {
     #[track_caller]
     pub fn wait_ended(&mut self) -> ExitStatus {
         let process = &mut self.process;
-        wait_for("it ends", PATIENCE, || {
-            process.try_wait().ok().flatten().ok_or("it runs")
+        wait_for("the command exits", PATIENCE, || {
+            process.try_wait().ok().flatten().ok_or("still running")
         })
     }
 }

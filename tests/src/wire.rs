@@ -27,7 +27,7 @@ impl Wire {
     /// Listens to all interfaces of `namespace` from now on.
     pub fn tap(namespace: &Namespace) -> Self {
         let socket = namespace.run(|| {
-            let protocol = Protocol::from_raw(EVERYTHING.try_into().expect("not zero"));
+            let protocol = Protocol::from_raw(EVERYTHING.try_into().expect("protocol number should be non-zero"));
             let flags = SocketFlags::CLOEXEC;
             let socket = rustix::net::socket_with(
                 AddressFamily::PACKET,
@@ -35,9 +35,9 @@ impl Wire {
                 flags,
                 Some(protocol),
             );
-            let socket = socket.expect("root may listen");
+            let socket = socket.expect("root should be able to open a packet socket");
             let limit = Some(Duration::from_millis(100));
-            set_socket_timeout(&socket, Timeout::Recv, limit).expect("a time limit");
+            set_socket_timeout(&socket, Timeout::Recv, limit).expect("socket timeout should be settable");
             socket
         });
         let (heard, is_over) = (Arc::default(), Arc::new(AtomicBool::new(false)));

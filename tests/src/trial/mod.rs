@@ -48,7 +48,7 @@ impl Trial {
             writes: Writes::default(),
         };
         if let Err(reason) = trial.settle() {
-            panic!("a fleet serves a first spec: {reason}");
+            panic!("the fleet did not serve its initial spec: {reason}");
         }
         trial
     }
@@ -126,7 +126,7 @@ impl Trial {
             match self.writes.attempt(&self.fleet, numbers, arguments) {
                 Ok(write) => return write.revision,
                 Err(finished) if begun.elapsed() > PATIENCE => {
-                    panic!("no write is taken: {finished}")
+                    panic!("no write was accepted: {finished}")
                 }
                 Err(_) => pause(),
             }
@@ -164,7 +164,7 @@ impl Trial {
 
     fn wait_written(&self, count: usize) {
         let wanted = self.writes.counted().acknowledged + count;
-        wait_until("writes go on", PATIENCE, || {
+        wait_until("the fleet keeps accepting writes", PATIENCE, || {
             self.writes.counted().acknowledged >= wanted
         });
     }
@@ -204,7 +204,7 @@ impl Trial {
                 .ok()
                 .and_then(|answer| answer.header(MARKER));
             if marker != Some(&write.marker) {
-                return Some(format!("node {number}: {answer:?}, not {}", write.marker));
+                return Some(format!("node {number}: got {answer:?}; expected marker {}", write.marker));
             }
         }
         let mut leaders = Vec::new();

@@ -32,7 +32,7 @@ impl Verdict {
     /// What it cost that it may not.
     pub fn violations(&self) -> Vec<String> {
         let unsettled = self.settled.as_ref().err();
-        let unsettled = unsettled.map(|reason| format!("the fleet does not settle: {reason}"));
+        let unsettled = unsettled.map(|reason| format!("the fleet did not settle: {reason}"));
         let may_not = |number: &&usize| !self.costs_traffic_of.contains(number);
         let traffic = self
             .traffic
@@ -40,7 +40,7 @@ impl Verdict {
             .filter(may_not)
             .filter(|number| self.traffic[number].failed() > 0)
             .map(|number| format!("requests to node {number}: {}", self.traffic[number]));
-        let lost = self.lost.iter().map(|lost| format!("a lost write: {lost}"));
+        let lost = self.lost.iter().map(|lost| format!("lost write: {lost}"));
         let remains = self
             .remains
             .iter()
@@ -76,7 +76,7 @@ impl fmt::Display for Verdict {
         let failed: u64 = self.traffic.values().map(Outcome::failed).sum();
         write!(
             f,
-            "; {acknowledged} writes acknowledged, {refused} not; {asked} requests, {failed} lost"
+            "; {acknowledged} writes acknowledged, {refused} rejected; {asked} requests, {failed} lost"
         )
     }
 }

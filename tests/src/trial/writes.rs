@@ -86,7 +86,7 @@ impl Writes {
             return Err(Box::new(finished));
         }
         let response: v1::WriteSpecResponse = finished.json();
-        let info = response.revision.expect("a write has a revision");
+        let info = response.revision.expect("write response should have a revision");
         let revision = info.revision;
         let write = Write { revision, marker };
         record.acknowledged.push(write.clone());
@@ -111,7 +111,7 @@ impl Writes {
         let looked_for = record.acknowledged.iter().rev().take(LOOKED_FOR);
         let missing = looked_for.filter(|write| !known.contains(write.revision.as_str()));
         missing
-            .map(|write| format!("node {number} has no {}", write.revision))
+            .map(|write| format!("node {number} is missing revision {}", write.revision))
             .collect()
     }
 

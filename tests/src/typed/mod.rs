@@ -137,20 +137,20 @@ impl Reader {
     /// Loses the machine `name` with all that was on it. Another one has its place when the page comes to it.
     pub fn lose(&mut self, name: &str) {
         let lost = self.hosts.remove(name);
-        assert!(lost.is_some(), "{name} is no machine");
+        assert!(lost.is_some(), "no machine is named {name}");
     }
 
     /// The machine `name`.
     pub fn machine(&self, name: &str) -> &Existing {
         let host = self.hosts.get(name);
         &host
-            .unwrap_or_else(|| panic!("{name} is no machine"))
+            .unwrap_or_else(|| panic!("no machine is named {name}"))
             .machine
     }
 
     /// Starts a server outside, at an address such as the page has, that answers with its name.
     pub fn serve(&mut self, address: &str, name: &str) {
-        let address = address.parse().expect("an address and a port");
+        let address = address.parse().expect("address should be IP:PORT");
         let server = Backend::start(&self.site.outside, address, name);
         self.servers.push(server);
     }
@@ -168,7 +168,7 @@ impl Reader {
                 return said;
             }
         }
-        panic!("{} does not have `{command}` there", self.page)
+        panic!("{} has no further command that starts with `{command}`", self.page)
     }
 
     /// Does what the rest of the page says.
@@ -178,8 +178,8 @@ impl Reader {
     #[track_caller]
     pub fn follow(&mut self) {
         while self.next().is_some() {}
-        assert!(self.typed > 0, "{} has nothing to type", self.page);
-        eprintln!("{}: {} commands work", self.page, self.typed);
+        assert!(self.typed > 0, "{} has no commands", self.page);
+        eprintln!("{}: {} commands succeeded", self.page, self.typed);
     }
 
     /// Does one thing that the page says. None at its end; else the command that has ended, and what it said.
@@ -187,7 +187,7 @@ impl Reader {
         let Step { line, host, act } = self.steps.pop_front()?;
         let place = format!("{}:{line}: on {host}", self.page);
         if !self.hosts.contains_key(&host) {
-            self.add(&host).expect("systemd boots again");
+            self.add(&host).expect("systemd should boot on another machine");
         }
         match act {
             Act::Write(path, text) => self.write(&host, &path, &text),
@@ -200,7 +200,7 @@ impl Reader {
                 let all = self.answer.clone();
                 let at = all.iter().position(|line| is_like(line, &expected));
                 let at = at.unwrap_or_else(|| {
-                    panic!("{place}: `{expected}` is not in the answer, or not there:\n{all:#?}")
+                    panic!("{place}: `{expected}` is missing from the output or out of order:\n{all:#?}")
                 });
                 self.answer.drain(..=at);
             }
@@ -210,7 +210,7 @@ impl Reader {
                 while let Reply::More = reply {
                     let next = self.steps.pop_front();
                     let Some(Act::Type(text)) = next.map(|step| step.act) else {
-                        panic!("{place}: `{command}` has no end");
+                        panic!("{place}: `{command}` is incomplete");
                     };
                     command = format!("{command}\n{text}");
                     reply = self.enter(&place, &host, &text);
@@ -265,13 +265,13 @@ impl Reader {
         let machine = self.machine(host);
         let there = machine
             .systemd
-            .file(path.to_str().expect("plain characters"));
+            .file(path.to_str().expect("path should be UTF-8"));
         // A file that is there keeps its owner and its rights.
         match there.exists() {
-            true => fs::write(&there, text).expect("a file"),
+            true => fs::write(&there, text).expect("file should be writable"),
             false => machine
                 .systemd
-                .write(path.to_str().expect("plain characters"), text),
+                .write(path.to_str().expect("path should be UTF-8"), text),
         }
     }
 
@@ -300,8 +300,8 @@ impl Reader {
 fn succeeded(place: &str, command: &str, reply: Reply) -> String {
     match reply {
         Reply::Ended(0, said) => said,
-        Reply::Ended(code, said) => panic!("{place}: `{command}` ended with {code}:\n{said}"),
-        Reply::More => panic!("{place}: `{command}` has no end"),
+        Reply::Ended(code, said) => panic!("{place}: `{command}` exited with {code}:\n{said}"),
+        Reply::More => panic!("{place}: `{command}` is incomplete"),
     }
 }
 

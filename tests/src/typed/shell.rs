@@ -64,7 +64,7 @@ impl Shell {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::null());
-        let mut process = command.spawn().expect("nsenter starts");
+        let mut process = command.spawn().expect("nsenter should start");
         let said = Arc::new(Mutex::new(Vec::new()));
         let (mut output, heard) = (process.stdout.take(), Arc::clone(&said));
         thread::spawn(move || {
@@ -72,7 +72,7 @@ impl Shell {
             while let Some(length) = output.as_mut().and_then(|it| it.read(&mut buffer).ok()) {
                 let read = buffer.get(..length).filter(|read| !read.is_empty());
                 let Some(read) = read else { return };
-                heard.lock().expect("no holder panics").extend(read);
+                heard.lock().expect("mutex should not be poisoned").extend(read);
             }
         });
         let mut shell = Self {
@@ -80,9 +80,9 @@ impl Shell {
             said,
             known: 0,
         };
-        shell.wait("a shell starts", |_| None);
+        shell.wait("the shell shows its prompt", |_| None);
         let begin = format!("stty -echo columns 250; mkdir -p {HERE} && cd {HERE}");
-        shell.enter("the directory is there", &begin, |_| None);
+        shell.enter("the shell enters its working directory", &begin, |_| None);
         shell
     }
 
@@ -99,9 +99,9 @@ impl Shell {
     }
 
     fn press(&mut self, line: &str) {
-        let input = self.process.stdin.as_mut().expect("it is piped");
+        let input = self.process.stdin.as_mut().expect("stdin should be piped");
         let pressed = input.write_all(format!("{line}\n").as_bytes());
-        pressed.and_then(|()| input.flush()).expect("a shell reads");
+        pressed.and_then(|()| input.flush()).expect("shell should accept input");
     }
 
     fn wait(&mut self, what: &str, mut answer: impl FnMut(&str) -> Option<String>) -> Reply {
@@ -135,7 +135,7 @@ impl Shell {
     }
 
     fn said(&self) -> MutexGuard<'_, Vec<u8>> {
-        self.said.lock().expect("no holder panics")
+        self.said.lock().expect("mutex should not be poisoned")
     }
 }
 
