@@ -1,4 +1,4 @@
-//! Addresses that move between nodes: `hafleet vrrp` beside each agent, and who has them.
+//! Runs `hafleet vrrp` on nodes, and finds the nodes that hold a VIP.
 
 use std::fs::OpenOptions;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -8,7 +8,7 @@ use crate::fleet::Fleet;
 use crate::machine::hafleet;
 use crate::namespace::Namespace;
 
-/// Addresses of the fleet's network that no node has by itself.
+/// Unassigned addresses in the fleet's subnet, for use as VIPs.
 pub const FREE: [Ipv4Addr; 3] = [
     Ipv4Addr::new(10, 77, 0, 50),
     Ipv4Addr::new(10, 77, 0, 51),
@@ -16,7 +16,7 @@ pub const FREE: [Ipv4Addr; 3] = [
 ];
 
 impl Fleet {
-    /// Starts `hafleet vrrp` on node `number`. It ends with the fleet at the latest.
+    /// Starts `hafleet vrrp` on node `number`. The process is killed when the fleet is dropped.
     pub fn start_vrrp(&self, number: usize) -> Child {
         let node = self.node(number);
         let mut log = OpenOptions::new();
@@ -33,22 +33,23 @@ impl Fleet {
         node.namespace().spawn(&mut command)
     }
 
-    /// The numbers of the nodes whose machine has `address`.
+    /// Returns the numbers of the nodes that have `address` configured.
     pub fn at(&self, address: IpAddr) -> Vec<usize> {
-        let all = self.numbers().into_iter();
-        all.filter(|number| has(self.node(*number).namespace(), address))
+        let numbers = self.numbers().into_iter();
+        numbers.filter(|number| has(self.node(*number).namespace(), address))
             .collect()
     }
 }
 
-/// Whether the machine of `namespace` has `address`: then it sends from there to itself.
+/// Returns whether `address` is configured in `namespace`, in which case the kernel also selects it as the source for
+/// packets to that address.
 pub fn has(namespace: &Namespace, address: IpAddr) -> bool {
-    let any: IpAddr = match address {
+    let wildcard: IpAddr = match address {
         IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
     let source = || {
-        let socket = UdpSocket::bind((any, 0)).ok()?;
+        let socket = UdpSocket::bind((wildcard, 0)).ok()?;
         socket.connect(SocketAddr::new(address, 9)).ok()?;
         Some(socket.local_addr().ok()?.ip())
     };

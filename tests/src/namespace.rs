@@ -1,7 +1,7 @@
-//! Network namespaces, and running things in them.
+//! Creates network namespaces, and runs closures and commands in them.
 //!
-//! A thread that enters a namespace stays there, so every piece of work gets a thread of its own. What it makes there
-//! (sockets, child processes) belongs to the namespace for good.
+//! A thread that enters a namespace stays there, so each closure runs on a new thread. Sockets and child processes that
+//! the closure creates remain in the namespace.
 
 use std::fs::{self, File};
 use std::os::fd::AsFd as _;
@@ -20,14 +20,14 @@ use crate::scratch::{is_left_over, own_name};
 
 const FOLDER: &str = "/run/netns";
 
-/// A network namespace that goes when it is dropped, with every process in it.
+/// A network namespace. Dropping it kills all its processes and removes it.
 #[derive(Debug)]
 pub struct Namespace {
     name: String,
 }
 
 impl Namespace {
-    /// A new namespace whose loopback is up. `role` is a word for people who look at the machine meanwhile.
+    /// Creates a namespace with its loopback interface up. `role` becomes part of the name, to help with debugging.
     pub fn new(role: &str) -> Self {
         static SWEPT: Once = Once::new();
         static COUNT: AtomicU32 = AtomicU32::new(0);
@@ -46,59 +46,59 @@ impl Namespace {
         namespace
     }
 
-    /// Its name, for `ip netns`.
+    /// Returns the name used by `ip netns`.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Runs `work` inside and returns what it returns; a panic inside goes on outside.
+    /// Runs `work` in the namespace and returns its result. A panic propagates to the caller.
     pub fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
-        let entry = self.entry();
+        let handle = self.entry();
         thread::scope(|scope| {
-            let inside = scope.spawn(|| {
-                enter(&entry);
+            let worker = scope.spawn(|| {
+                enter(&handle);
                 work()
             });
-            inside.join().unwrap_or_else(|panic| resume_unwind(panic))
+            worker.join().unwrap_or_else(|panic| resume_unwind(panic))
         })
     }
 
-    /// Runs `work` inside on a thread of its own.
+    /// Runs `work` in the namespace on a background thread.
     pub fn thread<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> JoinHandle<T> {
-        let entry = self.entry();
+        let handle = self.entry();
         thread::spawn(move || {
-            enter(&entry);
+            enter(&handle);
             work()
         })
     }
 
-    /// Starts `command` inside.
+    /// Spawns `command` in the namespace.
     pub fn spawn(&self, command: &mut Command) -> Child {
-        let started = self.run(|| command.spawn());
-        started.unwrap_or_else(|error| panic!("{command:?} failed to start: {error}"))
+        let result = self.run(|| command.spawn());
+        result.unwrap_or_else(|error| panic!("{command:?} failed to start: {error}"))
     }
 
-    /// Runs `command` inside to its end and returns what it printed.
+    /// Runs `command` in the namespace and returns its standard output.
     ///
     /// # Panics
-    /// When it fails.
+    /// Panics if the command fails.
     pub fn output(&self, command: &mut Command) -> String {
         let output = self
             .run(|| command.output())
             .unwrap_or_else(|error| panic!("{command:?}: {error}"));
-        let printed = String::from_utf8_lossy(&output.stdout).into_owned();
+        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
         assert!(
             output.status.success(),
-            "{command:?}: {printed}{}",
+            "{command:?}: {stdout}{}",
             String::from_utf8_lossy(&output.stderr)
         );
-        printed
+        stdout
     }
 
-    /// All processes inside.
+    /// Lists the processes in the namespace.
     pub fn processes(&self) -> Vec<Process> {
         Process::all_in(&self.path())
     }
@@ -118,12 +118,12 @@ impl Drop for Namespace {
     }
 }
 
-fn enter(entry: &File) {
-    move_into_link_name_space(entry.as_fd(), Some(LinkNameSpaceType::Network))
+fn enter(handle: &File) {
+    move_into_link_name_space(handle.as_fd(), Some(LinkNameSpaceType::Network))
         .expect("setns should succeed");
 }
 
-/// Runs `ip` with `arguments`, and returns what it printed.
+/// Runs `ip` with `arguments` and returns its standard output.
 pub(crate) fn ip(arguments: &[&str]) -> String {
     let output = Command::new("ip")
         .args(arguments)
@@ -137,16 +137,17 @@ pub(crate) fn ip(arguments: &[&str]) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// Kills every process in the namespace and removes it. Those that start while others are killed go as well.
+/// Kills all processes in the namespace and removes it. Repeats the kill to catch processes that were spawned in the
+/// meantime.
 fn remove(name: &str) {
     for _ in 0..10 {
-        let inside = Process::all_in(&PathBuf::from(FOLDER).join(name));
-        if inside.is_empty() {
+        let processes = Process::all_in(&PathBuf::from(FOLDER).join(name));
+        if processes.is_empty() {
             break;
         }
-        inside.iter().for_each(Process::kill);
+        processes.iter().for_each(Process::kill);
     }
-    // Another test may be removing it as well.
+    // Another test may be removing it concurrently.
     let _ = Command::new("ip").args(["netns", "delete", name]).output();
 }
 

@@ -1,7 +1,7 @@
-//! The switch between namespaces, and cuts in it.
+//! A virtual switch that connects namespaces and injects network faults.
 //!
-//! A cut drops what two addresses send each other, without a word, as a failed network does: neither side sees a link go
-//! down or a connection refused. It is of both directions or of one; a lossy path drops some of the packets.
+//! A partition silently drops the packets between two addresses, as a failed network does: neither side sees a link go
+//! down or a connection refused. Partitions can be symmetric or one-way. Random packet loss is also supported.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -28,17 +28,17 @@ const RULES: &str = "table bridge cuts {
     chain lossy { }
 }";
 
-/// A switch in a namespace of its own.
+/// A Linux bridge in its own namespace.
 #[derive(Debug)]
 pub struct Network {
     switch: Namespace,
     count: AtomicU32,
-    /// By the addresses for which they were made.
+    /// The names of the bridge ports, by the address that was attached.
     ports: Mutex<BTreeMap<Ipv4Addr, String>>,
 }
 
 impl Network {
-    /// A switch without ports.
+    /// Creates a switch with no ports.
     pub fn new() -> Self {
         let switch = Namespace::new("switch");
         ip(&[
@@ -59,13 +59,13 @@ impl Network {
         }
     }
 
-    /// Connects `namespace` under `address`, in a network of 24 bits.
+    /// Connects `namespace` to the switch with `address` in a /24 subnet.
     pub fn attach(&self, namespace: &Namespace, address: Ipv4Addr) {
         let (switch, name) = (self.switch.name(), namespace.name());
         let port = format!("port{}", self.count.fetch_add(1, Ordering::Relaxed));
         self.ports().insert(address, port.clone());
-        let wire = ["type", "veth", "peer", "name", "eth0", "netns", name];
-        ip(&[&["-n", switch, "link", "add", &port][..], &wire].concat());
+        let veth_arguments = ["type", "veth", "peer", "name", "eth0", "netns", name];
+        ip(&[&["-n", switch, "link", "add", &port][..], &veth_arguments].concat());
         ip(&["-n", switch, "link", "set", &port, "master", "bridge", "up"]);
         ip(&[
             "-n",
@@ -77,66 +77,66 @@ impl Network {
             "eth0",
         ]);
         ip(&["-n", name, "link", "set", "eth0", "up"]);
-        // The kernel brings a wire up some time after it was told to, and drops without a word what is sent until then.
+        // The kernel brings a link up asynchronously, and silently drops packets until then.
         wait_until("the link is up and forwarding", Duration::from_secs(10), || {
             let port = ip(&["-n", switch, "-details", "link", "show", &port]);
-            let end = ip(&["-n", name, "link", "show", "eth0"]);
+            let peer = ip(&["-n", name, "link", "show", "eth0"]);
             port.contains("state UP")
                 && port.contains("state forwarding")
-                && end.contains("state UP")
+                && peer.contains("state UP")
         });
     }
 
-    /// Nothing at all passes to and from the machine at `address` from now on, though its link stays up.
+    /// Drops all frames to and from the port of `address`. The link stays up.
     pub fn unplug(&self, address: Ipv4Addr) {
         self.change_gone("add", address);
     }
 
-    /// All passes again.
+    /// Undoes [`Self::unplug`].
     pub fn plug(&self, address: Ipv4Addr) {
         self.change_gone("delete", address);
     }
 
     fn change_gone(&self, verb: &str, address: Ipv4Addr) {
         let port = format!("{{ {} }}", self.ports()[&address]);
-        let words = [verb, "element", "bridge", "cuts", "gone", &port];
-        self.switch.output(Command::new("nft").args(words));
+        let arguments = [verb, "element", "bridge", "cuts", "gone", &port];
+        self.switch.output(Command::new("nft").args(arguments));
     }
 
     fn ports(&self) -> MutexGuard<'_, BTreeMap<Ipv4Addr, String>> {
         self.ports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether VRRP passes, which it does not in most clouds.
-    pub fn let_vrrp(&self, passes: bool) {
-        let verb = if passes { "delete" } else { "add" };
-        let words = [verb, "element", "bridge", "cuts", "protocols", "{ vrrp }"];
-        self.switch.output(Command::new("nft").args(words));
+    /// Allows or blocks VRRP, which most cloud networks block.
+    pub fn let_vrrp(&self, allowed: bool) {
+        let verb = if allowed { "delete" } else { "add" };
+        let arguments = [verb, "element", "bridge", "cuts", "protocols", "{ vrrp }"];
+        self.switch.output(Command::new("nft").args(arguments));
     }
 
-    /// Nothing passes between `one` and `other` from now on.
-    pub fn cut(&self, one: Ipv4Addr, other: Ipv4Addr) {
-        self.change("add", &[(one, other), (other, one)]);
+    /// Drops all packets between `first` and `second`.
+    pub fn cut(&self, first: Ipv4Addr, second: Ipv4Addr) {
+        self.change("add", &[(first, second), (second, first)]);
     }
 
-    /// All passes again.
-    pub fn heal(&self, one: Ipv4Addr, other: Ipv4Addr) {
-        self.change("delete", &[(one, other), (other, one)]);
+    /// Undoes [`Self::partition`].
+    pub fn heal(&self, first: Ipv4Addr, second: Ipv4Addr) {
+        self.change("delete", &[(first, second), (second, first)]);
     }
 
-    /// What `from` sends to `to` is dropped from now on; what comes back is not.
+    /// Drops packets from `from` to `to`, but not in the opposite direction.
     pub fn cut_one_way(&self, from: Ipv4Addr, to: Ipv4Addr) {
         self.change("add", &[(from, to)]);
     }
 
-    /// Undoes [`Network::cut_one_way`].
+    /// Undoes [`Self::partition_one_way`].
     pub fn heal_one_way(&self, from: Ipv4Addr, to: Ipv4Addr) {
         self.change("delete", &[(from, to)]);
     }
 
-    /// Of the packets between `one` and `other`, `percent` in a hundred are dropped from now on, whichever they are.
-    pub fn lose(&self, one: Ipv4Addr, other: Ipv4Addr, percent: u8) {
-        for (from, to) in [(one, other), (other, one)] {
+    /// Randomly drops `percent` percent of the packets between `first` and `second`.
+    pub fn lose(&self, first: Ipv4Addr, second: Ipv4Addr, percent: u8) {
+        for (from, to) in [(first, second), (second, first)] {
             let rule = format!(
                 "add rule bridge cuts lossy ip saddr {from} ip daddr {to} numgen random mod 100 < {percent} drop"
             );
@@ -144,18 +144,18 @@ impl Network {
         }
     }
 
-    /// No packet is lost by chance any more.
+    /// Removes all random packet loss.
     pub fn lose_nothing(&self) {
         let flush = ["flush", "chain", "bridge", "cuts", "lossy"];
         self.switch.output(Command::new("nft").args(flush));
     }
 
-    fn change(&self, verb: &str, ways: &[(Ipv4Addr, Ipv4Addr)]) {
-        let ways: Vec<_> = ways
+    fn change(&self, verb: &str, directions: &[(Ipv4Addr, Ipv4Addr)]) {
+        let directions: Vec<_> = directions
             .iter()
             .map(|(from, to)| format!("{from} . {to}"))
             .collect();
-        let pairs = format!("{{ {} }}", ways.join(", "));
+        let pairs = format!("{{ {} }}", directions.join(", "));
         self.switch
             .output(Command::new("nft").args([verb, "element", "bridge", "cuts", "pairs", &pairs]));
     }

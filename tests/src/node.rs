@@ -1,4 +1,4 @@
-//! One node of a fleet under test: a namespace with an agent and its HAProxy in it.
+//! A node of a fleet under test: a namespace with an agent and its HAProxy.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,7 +11,7 @@ use crate::namespace::Namespace;
 use crate::process::Process;
 use crate::spec::TRAFFIC_PORT;
 
-/// A node. Its agent and its HAProxy can be killed, stopped and started one by one.
+/// A node whose agent and HAProxy can be killed, suspended and started independently.
 #[derive(Debug)]
 pub struct Node {
     settings: Settings,
@@ -21,7 +21,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// A node whose agent does not run yet.
+    /// Creates a node without starting its agent.
     pub fn new(settings: Settings, namespace: Namespace) -> Self {
         Self {
             settings,
@@ -31,47 +31,42 @@ impl Node {
         }
     }
 
-    /// Its node id.
     pub fn id(&self) -> &str {
         &self.settings.id
     }
 
-    /// Its address.
     pub fn address(&self) -> Ipv4Addr {
         self.settings.address
     }
 
-    /// What its agent is told.
     pub fn settings(&self) -> &Settings {
         &self.settings
     }
 
-    /// What its agent is told, to be changed before its next start.
+    /// Returns the settings for modification. Changes take effect at the agent's next start.
     pub fn settings_mut(&mut self) -> &mut Settings {
         &mut self.settings
     }
 
-    /// Its namespace.
     pub fn namespace(&self) -> &Namespace {
         &self.namespace
     }
 
-    /// Where its agent answers, as `--endpoint` takes it.
+    /// Returns the agent's address in the form that `--endpoint` accepts.
     pub fn endpoint(&self) -> String {
         format!("{}:{PORT}", self.address())
     }
 
-    /// Where its HAProxy listens.
+    /// Returns the address of HAProxy's frontend.
     pub fn traffic(&self) -> SocketAddr {
         (self.address(), TRAFFIC_PORT).into()
     }
 
-    /// Whether its agent is told seeds from its next start on.
-    pub fn tell_seeds(&self, told: bool) {
-        self.has_no_seeds.store(!told, Ordering::Relaxed);
+    /// Sets whether the agent's configuration includes seeds, from its next start on.
+    pub fn tell_seeds(&self, enabled: bool) {
+        self.has_no_seeds.store(!enabled, Ordering::Relaxed);
     }
 
-    /// Starts its agent.
     pub fn start_agent(&self) {
         let mut settings = self.settings.clone();
         if self.has_no_seeds.load(Ordering::Relaxed) {
@@ -80,18 +75,18 @@ impl Node {
         self.start_agent_as(&settings);
     }
 
-    /// Starts its agent with other settings than its own.
+    /// Starts the agent with `settings` instead of the node's own.
     pub fn start_agent_as(&self, settings: &Settings) {
-        let started = Agent::start(&self.namespace, settings);
-        *self.agent() = Some(started);
+        let agent = Agent::start(&self.namespace, settings);
+        *self.agent() = Some(agent);
     }
 
-    /// `kill -9` of its agent.
+    /// Kills the agent with SIGKILL.
     pub fn kill_agent(&self) {
         *self.agent() = None;
     }
 
-    /// Its agent is asked to leave, and has.
+    /// Sends SIGTERM to the agent and asserts that it exits successfully.
     pub fn terminate_agent(&self) {
         let agent = self.agent().take();
         let status = agent.expect("agent should be running").terminate();
@@ -103,32 +98,30 @@ impl Node {
         );
     }
 
-    /// Its agent stands still until [`Node::go_on`].
+    /// Suspends the agent with SIGSTOP until [`Self::resume_agent`].
     pub fn stop_agent(&self) {
         self.with_agent(|agent| agent.stop());
     }
 
-    /// Its agent goes on.
+    /// Resumes the agent with SIGCONT.
     pub fn go_on(&self) {
         self.with_agent(|agent| agent.go_on());
     }
 
-    /// Its agent's process.
     pub fn agent_process(&self) -> Process {
         self.with_agent(|agent| agent.process())
     }
 
-    /// Whether its agent runs.
     pub fn has_agent(&self) -> bool {
         self.agent()
             .as_mut()
             .is_some_and(|agent| agent.ended().is_none())
     }
 
-    /// Waits until its agent has ended by itself, and returns what it said last.
+    /// Waits for the agent to exit on its own, and returns its last log lines.
     ///
     /// # Panics
-    /// When it runs on.
+    /// Panics if the agent keeps running.
     pub fn wait_ended(&self) -> String {
         wait_until("the agent exits on its own", Duration::from_secs(30), || {
             !self.has_agent()
@@ -136,45 +129,45 @@ impl Node {
         self.log_tail(5)
     }
 
-    /// Does something with its running agent.
+    /// Calls `work` with the running agent.
     pub fn with_agent<T>(&self, work: impl FnOnce(&mut Agent) -> T) -> T {
         work(self.agent().as_mut().expect("agent should be running"))
     }
 
-    /// All its HAProxies: one, and more for a moment around a reload.
+    /// Lists the node's HAProxy processes. There is briefly more than one during a reload.
     pub fn haproxies(&self) -> Vec<Process> {
-        let all = self.namespace.processes();
-        all.into_iter()
+        let processes = self.namespace.processes();
+        processes.into_iter()
             .filter(|process| process.program == "haproxy")
             .collect()
     }
 
-    /// Its HAProxy, once there is exactly one.
+    /// Waits until the node has exactly one HAProxy process, and returns it.
     pub fn haproxy(&self) -> Process {
         wait_for(
             "the node has exactly one HAProxy process",
             Duration::from_secs(20),
             || match self.haproxies().as_slice() {
-                [one] => Ok(one.clone()),
-                other => Err(format!("{} has {other:?}", self.id())),
+                [process] => Ok(process.clone()),
+                processes => Err(format!("{} has {processes:?}", self.id())),
             },
         )
     }
 
-    /// Its agent's last words.
+    /// Returns the last `lines` lines of the agent's log.
     pub fn log_tail(&self, lines: usize) -> String {
         log_tail(&self.settings.log(), lines)
     }
 
-    /// Waits until its agent has logged `words`.
-    pub fn wait_logged(&self, words: &str) {
-        let limit = Duration::from_secs(30);
-        wait_for("the agent logs the expected message", limit, || {
-            let text = self.log_tail(usize::MAX);
-            if text.contains(words) {
+    /// Waits until the agent's log contains `fragment`.
+    pub fn wait_logged(&self, fragment: &str) {
+        let timeout = Duration::from_secs(30);
+        wait_for("the agent logs the expected message", timeout, || {
+            let log = self.log_tail(usize::MAX);
+            if log.contains(fragment) {
                 Ok::<_, String>(())
             } else {
-                Err(format!("no {words:?} in\n{text}"))
+                Err(format!("no {fragment:?} in\n{log}"))
             }
         });
     }

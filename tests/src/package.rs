@@ -1,4 +1,5 @@
-//! hafleet's Debian package with its own scripts, without the time that it takes to pack the program: that stays outside of it.
+//! Builds a Debian package with hafleet's real maintainer scripts. To save packing time, the package contains only a
+//! symlink to the binary.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -8,29 +9,29 @@ use std::process::Command;
 use crate::existing::{AgentsUnit, UNIT};
 use crate::machine::repository;
 
-/// Makes `directory/hafleet_<version>.deb`. Machines see `directory` as `/srv`, where it gets a copy of `program`.
+/// Builds `directory/hafleet_<version>.deb` and copies `program` into `directory`, which machines see as `/srv`.
 ///
 /// # Panics
-/// When the package cannot be made.
+/// Panics if the package cannot be built.
 pub fn pack(directory: &Path, version: u32, program: &Path) {
-    let own = format!("hafleet-{version}");
-    fs::copy(program, directory.join(&own)).expect("binary should be copied");
+    let binary_name = format!("hafleet-{version}");
+    fs::copy(program, directory.join(&binary_name)).expect("binary should be copied");
     let root = directory.join(format!("package-{version}"));
-    let place = |path: &str| {
+    let staged_path = |path: &str| {
         let path = root.join(path);
         fs::create_dir_all(path.parent().expect("directory should be accessible")).expect("directory should be accessible");
         path
     };
-    symlink(Path::new("/srv").join(own), place("usr/bin/hafleet")).expect("symlink should be created");
+    symlink(Path::new("/srv").join(binary_name), staged_path("usr/bin/hafleet")).expect("symlink should be created");
     let unit = AgentsUnit::new(&std::collections::BTreeMap::new());
     let unit = unit.text().replace("/usr/local/bin/", "/usr/bin/");
-    fs::write(place(&format!("units/{UNIT}")), unit).expect("unit file should be writable");
+    fs::write(staged_path(&format!("units/{UNIT}")), unit).expect("unit file should be writable");
 
     let source = repository().join("deploy/debian");
-    let users = place("usr/lib/sysusers.d/hafleet.conf");
+    let users = staged_path("usr/lib/sysusers.d/hafleet.conf");
     fs::copy(source.join("hafleet.sysusers"), users).expect("sysusers file should be copied");
     for script in ["postinst", "prerm", "postrm"] {
-        fs::copy(source.join(script), place(&format!("DEBIAN/{script}"))).expect("boot script should be writable");
+        fs::copy(source.join(script), staged_path(&format!("DEBIAN/{script}"))).expect("boot script should be writable");
     }
     let control = fs::read_to_string(source.join("control")).expect("control file should be readable");
     let control = control
@@ -38,12 +39,12 @@ pub fn pack(directory: &Path, version: u32, program: &Path) {
         .replace("@ARCHITECTURE@", "all")
         .replace("@SIZE@", "1")
         .replace("@LIBRARIES@", "libc6");
-    fs::write(place("DEBIAN/control"), control).expect("control file should be writable");
-    let packed = Command::new("dpkg-deb")
+    fs::write(staged_path("DEBIAN/control"), control).expect("control file should be writable");
+    let output = Command::new("dpkg-deb")
         .args(["--root-owner-group", "-Znone", "--build"])
         .arg(&root)
         .arg(directory.join(format!("hafleet_{version}.deb")))
         .output()
         .expect("dpkg-deb should start");
-    assert!(packed.status.success(), "{packed:?}");
+    assert!(output.status.success(), "{output:?}");
 }

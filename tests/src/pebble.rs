@@ -1,4 +1,4 @@
-//! A real issuer of certificates: Let's Encrypt's own for tests, which refuses whatever an issuer may refuse.
+//! Runs Pebble, the ACME test server of Let's Encrypt, in strict mode.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::PathBuf;
@@ -13,16 +13,16 @@ use crate::scratch::Scratch;
 use crate::wait_until;
 
 const PORT: u16 = 14_000;
-/// Where it asks for answers, as every issuer does.
+/// The standard port for HTTP-01 validation.
 const HTTP_PORT: u16 = 80;
 
-/// What CAA records call it.
+/// The name that identifies Pebble in CAA records.
 pub const IDENTITY: &str = "pebble.letsencrypt.org";
 
-/// The id and the HMAC key of a customer.
+/// The key ID and HMAC key for external account binding (EAB).
 pub const CUSTOMER: (&str, &str) = ("customer-1", "YSBrZXkgb2YgdGhpcnR5LXR3byBieXRlcywgb3Igc28u");
 
-/// A running pebble. It is killed when it is dropped.
+/// A running Pebble, which is killed on drop.
 #[derive(Debug)]
 pub struct Pebble {
     child: Child,
@@ -31,7 +31,6 @@ pub struct Pebble {
     log: PathBuf,
 }
 
-/// What it is told besides.
 #[derive(Default)]
 struct Told<'a> {
     environment: &'a [(&'a str, &'a str)],
@@ -40,46 +39,45 @@ struct Told<'a> {
 }
 
 impl Pebble {
-    /// Starts one in `namespace`, where `address` is, and waits until it answers. `environment` has its own variables. `make
-    /// test-tools` installs it.
+    /// Starts Pebble at `address` in `namespace`, with the variables in `environment`, and waits until it listens.
     ///
     /// # Panics
-    /// When it is not installed, or does not answer.
+    /// Panics if Pebble is not installed (`make test-tools`) or fails to start.
     pub fn start(
         namespace: &Namespace,
         address: Ipv4Addr,
         scratch: &Scratch,
         environment: &[(&str, &str)],
     ) -> Self {
-        let told = Told {
+        let options = Told {
             environment,
             ..Told::default()
         };
-        Self::start_with(namespace, address, scratch, &told)
+        Self::start_with(namespace, address, scratch, &options)
     }
 
-    /// The same, which has accounts for its [`CUSTOMER`] alone.
+    /// Like [`Self::start`], but requires external account binding with [`EAB_CREDENTIALS`].
     ///
     /// # Panics
-    /// As [`Pebble::start`].
+    /// Panics if Pebble is not installed or fails to start.
     pub fn start_for_customers(
         namespace: &Namespace,
         address: Ipv4Addr,
         scratch: &Scratch,
         environment: &[(&str, &str)],
     ) -> Self {
-        let told = Told {
+        let options = Told {
             environment,
             for_customers: true,
             ..Told::default()
         };
-        Self::start_with(namespace, address, scratch, &told)
+        Self::start_with(namespace, address, scratch, &options)
     }
 
-    /// The same, which asks the name server at `dns` alone.
+    /// Like [`Self::start`], but resolves all names through the DNS server at `dns`.
     ///
     /// # Panics
-    /// As [`Pebble::start`].
+    /// Panics if Pebble is not installed or fails to start.
     pub fn start_asking(
         dns: SocketAddr,
         namespace: &Namespace,
@@ -88,19 +86,19 @@ impl Pebble {
         environment: &[(&str, &str)],
     ) -> Self {
         let arguments = ["-dnsserver", &dns.to_string()];
-        let told = Told {
+        let options = Told {
             environment,
             arguments: &arguments,
             ..Told::default()
         };
-        Self::start_with(namespace, address, scratch, &told)
+        Self::start_with(namespace, address, scratch, &options)
     }
 
     fn start_with(
         namespace: &Namespace,
         address: Ipv4Addr,
         scratch: &Scratch,
-        told: &Told<'_>,
+        options: &Told<'_>,
     ) -> Self {
         let program = repository().join(".tools/pebble/pebble");
         assert!(
@@ -109,28 +107,28 @@ impl Pebble {
             program.display()
         );
         let key = KeyPair::generate().unwrap();
-        let names = CertificateParams::new([address.to_string()]).unwrap();
-        let authority = names.self_signed(&key).unwrap().pem();
+        let params = CertificateParams::new([address.to_string()]).unwrap();
+        let ca_pem = params.self_signed(&key).unwrap().pem();
         let settings = serde_json::json!({"pebble": {
             "listenAddress": format!("{address}:{PORT}"),
-            "certificate": scratch.file("pebble.pem", &authority),
+            "certificate": scratch.file("pebble.pem", &ca_pem),
             "privateKey": scratch.file("pebble.key", &key.serialize_pem()),
             "httpPort": HTTP_PORT,
             "tlsPort": 443,
-            "externalAccountBindingRequired": told.for_customers,
+            "externalAccountBindingRequired": options.for_customers,
             "externalAccountMACKeys": {CUSTOMER.0: CUSTOMER.1},
             "profiles": {"default": {"description": "usual", "validityPeriod": 5_529_600}},
         }});
         let settings = scratch.file("pebble.json", &settings.to_string());
-        let path = scratch.new_path("pebble.log");
-        let log = std::fs::File::create(&path).expect("file should be writable");
+        let log_path = scratch.new_path("pebble.log");
+        let log = std::fs::File::create(&log_path).expect("file should be writable");
         let mut command = Command::new(program);
         command
             .args(["-strict", "-config"])
             .arg(settings)
-            .args(told.arguments)
+            .args(options.arguments)
             .env("PEBBLE_VA_NOSLEEP", "1")
-            .envs(told.environment.iter().copied())
+            .envs(options.environment.iter().copied())
             .stdin(Stdio::null())
             .stderr(log.try_clone().expect("file should be writable"))
             .stdout(log);
@@ -141,34 +139,33 @@ impl Pebble {
         Self {
             child,
             address,
-            authority,
-            log: path,
+            authority: ca_pem,
+            log: log_path,
         }
     }
 
-    /// How often it has done what its log says with `words`, such as `Issued certificate`.
-    pub fn count(&self, words: &str) -> usize {
+    /// Counts the log lines that contain `fragment`, such as `Issued certificate`.
+    pub fn count(&self, fragment: &str) -> usize {
         let log = std::fs::read_to_string(&self.log).unwrap_or_default();
-        log.lines().filter(|line| line.contains(words)).count()
+        log.lines().filter(|line| line.contains(fragment)).count()
     }
 
-    /// The address of its directory.
     pub fn directory(&self) -> String {
         format!("https://{}:{PORT}/dir", self.address)
     }
 
-    /// The authority of its own TLS, as PEM.
+    /// Returns the certificate that clients must trust to connect to Pebble.
     pub fn authority(&self) -> &str {
         &self.authority
     }
 
-    /// What `issuers` of a certificate in a spec has for it. The spec needs [`Pebble::file`].
+    /// Returns an entry for a certificate's `issuers` in a spec. The spec also needs [`Self::files_entry`].
     pub fn issuer(&self) -> String {
         let directory = self.directory();
         format!("{{name: pebble, directory: '{directory}', ca: pebble.pem}}")
     }
 
-    /// The authority of its own TLS, as `files` of a spec has it.
+    /// Returns the entry for a spec's `files` that contains [`Self::ca_pem`].
     pub fn file(&self) -> String {
         format!("pebble.pem: {:?}", self.authority)
     }

@@ -1,4 +1,4 @@
-//! Processes as the kernel shows them, and signals to them.
+//! Inspects processes through `/proc` and sends signals to them.
 
 use std::fs;
 use std::path::Path;
@@ -8,17 +8,16 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::deadline::wait_until;
 
-/// A process of any parent.
+/// A process, which need not be a child of the test.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Process {
-    /// Its id.
     pub pid: u32,
-    /// Its program's name, at most 15 characters (proc(5), `/proc/pid/comm`).
+    /// The program name, truncated to 15 characters (proc(5), `/proc/pid/comm`).
     pub program: String,
 }
 
 impl Process {
-    /// The process `pid`, if it runs; one that has ended and was not waited for does not.
+    /// Returns the process `pid`, or `None` if it does not exist or is a zombie.
     pub fn find(pid: u32) -> Option<Self> {
         let program = fs::read_to_string(format!("/proc/{pid}/comm"))
             .ok()?
@@ -31,33 +30,33 @@ impl Process {
         (!matches!(state, Some('Z' | 'X') | None)).then_some(Self { pid, program })
     }
 
-    /// All processes in the network namespace whose file is `namespace`, without this one.
+    /// Lists the processes in the network namespace whose file is `namespace`, except the current process.
     pub fn all_in(namespace: &Path) -> Vec<Self> {
-        let Ok(wanted) = rustix::fs::stat(namespace) else {
+        let Ok(target) = rustix::fs::stat(namespace) else {
             return Vec::new();
         };
         let entries = fs::read_dir("/proc").expect("/proc should be mounted");
-        let ids = entries
+        let pids = entries
             .flatten()
             .filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
-        let is_there = |pid: &u32| {
+        let is_in_namespace = |pid: &u32| {
             rustix::fs::stat(format!("/proc/{pid}/ns/net"))
-                .is_ok_and(|net| (net.st_dev, net.st_ino) == (wanted.st_dev, wanted.st_ino))
+                .is_ok_and(|net| (net.st_dev, net.st_ino) == (target.st_dev, target.st_ino))
         };
-        ids.filter(|pid| *pid != std::process::id())
-            .filter(is_there)
+        pids.filter(|pid| *pid != std::process::id())
+            .filter(is_in_namespace)
             .filter_map(Self::find)
             .collect()
     }
 
-    /// Sends `signal`; a process that has ended meanwhile is no fault.
+    /// Sends `signal`, ignoring the error if the process has already exited.
     pub fn signal(&self, signal: Signal) {
         if let Some(pid) = i32::try_from(self.pid).ok().and_then(Pid::from_raw) {
             let _ = kill_process(pid, signal);
         }
     }
 
-    /// Kills it and waits until it is gone.
+    /// Sends SIGKILL and waits until the process has exited.
     pub fn kill(&self) {
         self.signal(Signal::KILL);
         wait_until("the killed process exits", Duration::from_secs(10), || {
@@ -65,13 +64,12 @@ impl Process {
         });
     }
 
-    /// Whether it still runs.
     pub fn is_running(&self) -> bool {
-        Self::find(self.pid).is_some_and(|found| found.program == self.program)
+        Self::find(self.pid).is_some_and(|process| process.program == self.program)
     }
 
-    /// Its own resident memory in bytes: without pages of files, such as its program, which the kernel reads again when it needs
-    /// them (`RssAnon`).
+    /// Returns the anonymous resident memory (`RssAnon`). This excludes file-backed pages such as the binary, which the
+    /// kernel can reload.
     pub fn resident_bytes(&self) -> u64 {
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid)).unwrap_or_default();
         let line = status
@@ -87,7 +85,7 @@ impl Process {
         kib.unwrap_or(0) * 1024
     }
 
-    /// The processor time that it has used, in user and in system mode.
+    /// Returns the sum of user and system CPU time.
     pub fn processor_time(&self) -> Duration {
         let stat = fs::read_to_string(format!("/proc/{}/stat", self.pid)).unwrap_or_default();
         let fields = stat.rsplit_once(") ").map_or("", |(_, rest)| rest);

@@ -1,4 +1,4 @@
-//! A fleet that is watched, and a real Prometheus with the delivered files that watches it.
+//! A real Prometheus that monitors a fleet with the configuration and alert rules from `deploy/prometheus`.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -13,10 +13,10 @@ use crate::fleet::{Fleet, PATIENCE};
 use crate::machine::repository;
 use crate::wait_for;
 
-/// What agents want to be shown before they tell figures.
+/// The bearer token that agents require for their metrics.
 pub const TOKEN: &str = "a-token-that-is-long-enough-for-this";
 
-/// Has an agent tell its figures to who shows [`TOKEN`], which is in [`token_of`], and show people its pages.
+/// Enables the agent's dashboard and its metrics endpoint, which requires [`SCRAPE_TOKEN`].
 pub fn watch(settings: &mut Settings) {
     let token = token_of(settings);
     write_token(&token);
@@ -26,27 +26,27 @@ pub fn watch(settings: &mut Settings) {
     ));
 }
 
-/// The file with the token that an agent takes.
+/// Returns the file from which the agent reads the token.
 pub fn token_of(settings: &Settings) -> PathBuf {
     settings.home.join("scrape.token")
 }
 
-/// Writes [`TOKEN`] for its owner alone.
+/// Writes [`SCRAPE_TOKEN`] to a file that only its owner can read.
 pub fn write_token(file: &Path) {
     fs::write(file, TOKEN).expect("token file should be writable");
     fs::set_permissions(file, fs::Permissions::from_mode(0o600)).expect("token file mode should be settable");
 }
 
-/// How soon alerts fire.
+/// How quickly alerts fire and resolve.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pace {
-    /// When what they are about has lasted as long as the delivered rules say.
+    /// The durations in the shipped rules.
     Delivered,
-    /// After some seconds, and no longer than that when it is over.
+    /// Every `for` and `keep_firing_for` is shortened to three seconds.
     Hurried,
 }
 
-/// Runs outside, where clients are, and ends when it is dropped.
+/// A Prometheus in the fleet's outside namespace, which is killed on drop.
 #[derive(Debug)]
 pub struct Prometheus<'a> {
     fleet: &'a Fleet,
@@ -54,19 +54,19 @@ pub struct Prometheus<'a> {
 }
 
 impl<'a> Prometheus<'a> {
-    /// Starts it with the delivered files. It looks for agents, scrapes them and follows the rules each second.
-    pub fn start(fleet: &'a Fleet, pace: Pace) -> Self {
+    /// Starts Prometheus with service discovery, scrape and evaluation intervals of one second.
+    pub fn start(fleet: &'a Fleet, timing: Pace) -> Self {
         let directory = fleet.scratch().new_path("prometheus");
         fs::create_dir(&directory).expect("directory should be accessible");
-        let delivered = |name: &str| {
+        let read_shipped = |name: &str| {
             let file = repository().join("deploy/prometheus").join(name);
             fs::read_to_string(file).expect("file in deploy/prometheus should be readable")
         };
         let mut rules = String::new();
-        for line in delivered("hafleet.rules.yml").lines() {
-            let (indent, words) = line.split_at(line.len() - line.trim_start().len());
-            let length = words.split_once(':').map(|(name, _)| name);
-            let line = match (pace, length) {
+        for line in read_shipped("hafleet.rules.yml").lines() {
+            let (indent, content) = line.split_at(line.len() - line.trim_start().len());
+            let key = content.split_once(':').map(|(name, _)| name);
+            let line = match (timing, key) {
                 (Pace::Hurried, Some(name @ ("for" | "keep_firing_for"))) => {
                     format!("{indent}{name}: 3s")
                 }
@@ -77,15 +77,15 @@ impl<'a> Prometheus<'a> {
         fs::write(directory.join("hafleet.rules.yml"), rules).expect("file should be writable");
         let token = directory.join("token");
         write_token(&token);
-        let authority = fleet.authority().directory().join("ca.pem");
-        let mut config = delivered("prometheus.yml")
+        let ca_path = fleet.authority().directory().join("ca.pem");
+        let mut config = read_shipped("prometheus.yml")
             .replace(
                 "/etc/prometheus/hafleet.token",
                 &token.display().to_string(),
             )
             .replace(
                 "/etc/prometheus/hafleet-ca.pem",
-                &authority.display().to_string(),
+                &ca_path.display().to_string(),
             )
             .replace("/sd\",", "/sd\", refresh_interval: 1s,");
         for number in fleet.numbers() {
@@ -109,24 +109,24 @@ impl<'a> Prometheus<'a> {
         Self { fleet, child }
     }
 
-    /// The series that `expression` has now.
+    /// Evaluates the PromQL `expression` and returns the resulting series.
     pub fn series(&self, expression: &str) -> Vec<Value> {
         let query = format!("query={expression}");
-        let answer = self.ask(&["--data-urlencode", &query], "query");
-        answer["data"]["result"]
+        let response = self.ask(&["--data-urlencode", &query], "query");
+        response["data"]["result"]
             .as_array()
             .cloned()
             .unwrap_or_default()
     }
 
-    /// Waits until `expression` has `count` series.
+    /// Waits until `expression` returns `count` series.
     ///
     /// # Panics
-    /// When that takes too long.
-    pub fn wait(&self, what: &str, expression: &str, count: usize) {
-        wait_for(what, PATIENCE, || match self.series(expression) {
-            found if found.len() == count => Ok(()),
-            found => Err(format!("{expression} has {}: {found:?}", found.len())),
+    /// Panics on timeout.
+    pub fn wait(&self, description: &str, expression: &str, count: usize) {
+        wait_for(description, PATIENCE, || match self.series(expression) {
+            series if series.len() == count => Ok(()),
+            series => Err(format!("{expression} has {}: {series:?}", series.len())),
         });
     }
 

@@ -1,12 +1,12 @@
-//! Messages of the agents' protocol, put together by hand: what nobody but an agent should say needs no code that says it.
+//! A minimal protobuf encoder, so that tests can build peer messages without access to the agent's private types.
 
-/// A field of bytes, of text, or of another message.
+/// Encodes a length-delimited field: bytes, a string or a nested message.
 pub fn field(number: u8, bytes: &[u8]) -> Vec<u8> {
     let len = u64::try_from(bytes.len()).expect("length should fit in u64");
     [&[number << 3 | 2][..], &varint(len), bytes].concat()
 }
 
-/// A field of a number, as long as that needs.
+/// Encodes an integer field as a varint.
 pub fn varying(number: u8, value: u64) -> Vec<u8> {
     [&[number << 3][..], &varint(value)].concat()
 }

@@ -1,4 +1,4 @@
-//! A fleet that publishes names in Route53, past a witness.
+//! A fleet that publishes DNS records in a mock Route 53, through a proxy that records every change.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,64 +10,59 @@ use crate::agent::Settings;
 use crate::aws::{Dns, KEY, Passage, Set, Witness};
 use crate::{Fleet, wait_for};
 
-/// The zone's name.
 pub const ZONE: &str = "example.com";
-/// The name that is published.
+/// The DNS name that the fleet publishes.
 pub const NAME: &str = "www.example.com";
 
-/// The shortest lease there is.
+/// The shortest lease that a spec may set.
 pub const LEASE: Duration = Duration::from_secs(20);
 
-/// How long anything may take here: the shortest lease runs out in it.
+/// The timeout for DNS changes, which is long enough for [`LEASE_TTL`] to expire.
 pub const PATIENCE: Duration = Duration::from_secs(50);
 
-/// Route53 and its witness, on the host's own side of all networks.
+/// A mock Route 53 and its recorder. Both run in the host's network namespace.
 pub struct Service {
-    /// Route53 itself.
     pub dns: Dns,
-    /// What stands before it.
     pub witness: Witness,
-    /// The id of the zone.
     pub zone: String,
 }
 
-/// A fleet whose leader publishes there.
+/// A fleet whose leader publishes records to a [`Route53Fixture`].
 pub struct Published {
-    /// The fleet.
     pub fleet: Fleet,
-    /// Where it publishes.
     pub service: Arc<Service>,
 }
 
 impl Service {
-    /// One with the zone [`ZONE`].
+    /// Starts Route 53 with the zone [`ZONE`].
     pub fn start() -> Arc<Self> {
         Self::start_with(&[])
     }
 
-    /// The same with `settings` of `strict_moto_server.py`.
+    /// Like [`Self::start`], with `settings` as the environment of `strict_moto_server.py`.
     pub fn start_with(settings: &[(&str, &str)]) -> Arc<Self> {
-        let dns = Dns::start_with([127, 0, 0, 1].into(), settings);
-        let (witness, zone) = (Witness::before(&dns.endpoint()), dns.add_zone(ZONE));
-        Arc::new(Self { dns, witness, zone })
+        let route53 = Dns::start_with([127, 0, 0, 1].into(), settings);
+        let (recorder, zone_id) = (Witness::before(&route53.endpoint()), route53.add_zone(ZONE));
+        Arc::new(Self { dns: route53, witness: recorder, zone: zone_id })
     }
 }
 
 impl Published {
-    /// A fleet of three that publishes one name, with `more` said of it.
-    pub fn start(more: &str) -> Self {
-        let published = Self::prepare("shop", 3, Service::start());
-        published.publish(more);
-        published.wait_published(&[1, 2, 3]);
-        published
+    /// Starts a three-node fleet and waits until it has published [`DNS_NAME`]. See [`Self::publish`] for
+    /// `extra_fields`.
+    pub fn start(extra_fields: &str) -> Self {
+        let fixture = Self::prepare("shop", 3, Service::start());
+        fixture.publish(extra_fields);
+        fixture.wait_published(&[1, 2, 3]);
+        fixture
     }
 
-    /// A fleet that publishes nothing yet.
+    /// Starts a fleet that publishes no records yet.
     pub fn prepare(name: &str, nodes: u8, service: Arc<Service>) -> Self {
         Self::prepare_with(name, nodes, service, |_, _| {})
     }
 
-    /// The same, with what `adjust` makes of each node's settings.
+    /// Like [`Self::prepare`], but lets `adjust` modify each node's settings.
     pub fn prepare_with(
         name: &str,
         nodes: u8,
@@ -76,8 +71,8 @@ impl Published {
     ) -> Self {
         let mut fleet = Fleet::builder().named(name).nodes(nodes).prepare();
         let address = fleet.outside_address().into();
-        let door = fleet.outside().run(|| Witness::door_at(address));
-        let endpoint = service.witness.open(door);
+        let listener = fleet.outside().run(|| Witness::door_at(address));
+        let endpoint = service.witness.open(listener);
         let environment = [
             ("AWS_ENDPOINT_URL", endpoint),
             ("AWS_ACCESS_KEY_ID", KEY.to_owned()),
@@ -97,20 +92,21 @@ impl Published {
         Self { fleet, service }
     }
 
-    /// Has the fleet publish one name, with `more` said of it.
-    pub fn publish(&self, more: &str) {
-        self.publish_with(&self.fleet.spec("first"), more);
+    /// Applies a spec that publishes [`DNS_NAME`]. `extra_fields` is appended to the record's YAML mapping, so it must
+    /// be empty or start with a comma.
+    pub fn publish(&self, extra_fields: &str) {
+        self.publish_with(&self.fleet.spec("first"), extra_fields);
     }
 
-    /// The same beside what `spec` says; returns the revision.
-    pub fn publish_with(&self, spec: &str, more: &str) -> String {
+    /// Like [`Self::publish`], but extends `spec`. Returns the new revision.
+    pub fn publish_with(&self, spec: &str, extra_fields: &str) -> String {
         self.apply_with(
             spec,
-            &format!("[{{zone: {ZONE}, name: {NAME}, ttl: 5s{more}}}]"),
+            &format!("[{{zone: {ZONE}, name: {NAME}, ttl: 5s{extra_fields}}}]"),
         )
     }
 
-    /// Has the fleet publish `records`.
+    /// Applies a spec whose `dns.records` is the YAML list `records`.
     pub fn apply(&self, records: &str) {
         self.apply_with(&self.fleet.spec("first"), records);
     }
@@ -121,23 +117,22 @@ impl Published {
         self.fleet.apply(1, &format!("{spec}{dns}"))
     }
 
-    /// What stands before Route53.
     pub fn witness(&self) -> &Witness {
         &self.service.witness
     }
 
-    /// What becomes of node `number`'s calls to Route53.
-    pub fn set(&self, number: usize, passage: Passage) {
+    /// Sets how the recorder handles the Route 53 calls of node `number`.
+    pub fn set(&self, number: usize, mode: Passage) {
         let address = self.fleet.node(number).address();
-        self.witness().set(address, passage);
+        self.witness().set(address, mode);
     }
 
-    /// All nodes but `number`.
+    /// Returns the numbers of all nodes except `number`.
     pub fn others(&self, number: usize) -> Vec<usize> {
         self.fleet.but(&[number])
     }
 
-    /// The machine of node `number` is gone: its agent and its HAProxy.
+    /// Simulates the loss of a machine by killing its agent and HAProxy.
     pub fn lose(&self, number: usize) {
         self.fleet.kill_agent(number);
         for process in self.fleet.node(number).haproxies() {
@@ -145,59 +140,59 @@ impl Published {
         }
     }
 
-    /// Drains node `number`, or no longer, through the nodes `through`.
+    /// Runs `hafleet node <verb>` for node `number` against the nodes `through`, retrying until it succeeds.
     #[track_caller]
     pub fn drain(&self, verb: &str, number: usize, through: &[usize]) {
         let id = self.fleet.node(number).id();
         wait_for("the node command succeeds", PATIENCE, || {
             let client = self.fleet.client_as("ada", through);
-            let finished = client.run(&["node", verb, id]);
-            match finished.code {
+            let output = client.run(&["node", verb, id]);
+            match output.code {
                 Some(0) => Ok(()),
-                _ => Err(finished),
+                _ => Err(output),
             }
         });
     }
 
-    /// Waits until node `number` says in its status why it is unfit to lead, in words that contain `words`.
+    /// Waits until node `number` reports that it is unfit to lead, for a reason that contains `fragment`.
     #[track_caller]
-    pub fn wait_unfit(&self, number: usize, words: &str) {
+    pub fn wait_unfit(&self, number: usize, fragment: &str) {
         let id = self.fleet.node(number).id();
         wait_for("the node reports why it is unfit to lead", PATIENCE, || {
             let status = self.fleet.status_of(number)?;
             let mut nodes = status.nodes.iter();
             let unfit = nodes.find(|node| node.id == id).map(|node| &node.unfit);
             match unfit {
-                Some(unfit) if unfit.contains(words) => Ok(()),
+                Some(unfit) if unfit.contains(fragment) => Ok(()),
                 _ => Err(format!("{status:#?}")),
             }
         });
     }
 
-    /// Term and leader of the last write, as the zone has them.
+    /// Returns the term and leader in the name's ownership record.
     pub fn holder(&self) -> (u64, String) {
         let ownership = self.service.dns.ownership(&self.service.zone, NAME);
-        let word = |name: &str| ownership.get(name).cloned().unwrap_or_default();
-        (word("term").parse().unwrap_or(0), word("leader"))
+        let field = |name: &str| ownership.get(name).cloned().unwrap_or_default();
+        (field("term").parse().unwrap_or(0), field("leader"))
     }
 
-    /// Waits until one of the nodes `numbers` holds the name in a higher term than `term`.
+    /// Waits until one of the nodes `numbers` owns the name in a term higher than `term`.
     #[track_caller]
     pub fn wait_holder(&self, numbers: &[usize], term: u64) {
-        let is_one = |id: &str| {
+        let is_expected = |id: &str| {
             let mut numbers = numbers.iter();
             numbers.any(|number| self.fleet.node(*number).id() == id)
         };
         wait_for("the next leader owns the name", PATIENCE, || {
-            let (found, holder) = self.holder();
-            match found > term && is_one(&holder) {
+            let (owner_term, owner) = self.holder();
+            match owner_term > term && is_expected(&owner) {
                 true => Ok(()),
-                false => Err(format!("owned by {holder} in term {found}; expected a term after {term}")),
+                false => Err(format!("owned by {owner} in term {owner_term}; expected a term after {term}")),
             }
         });
     }
 
-    /// All sets of the name, without its ownership record.
+    /// Returns the name's record sets, without its ownership record.
     pub fn sets(&self) -> Vec<Set> {
         let (dns, zone) = (&self.service.dns, &self.service.zone);
         let mut sets = dns.sets(zone);
@@ -205,35 +200,36 @@ impl Published {
         sets
     }
 
-    /// The addresses that clients get.
+    /// Returns the addresses that the name resolves to.
     pub fn addresses(&self) -> Vec<String> {
         self.service.dns.addresses(&self.service.zone, NAME)
     }
 
-    /// Waits until clients get exactly the nodes `numbers`.
+    /// Waits until the name resolves to exactly the nodes `numbers`.
     #[track_caller]
     pub fn wait_published(&self, numbers: &[usize]) {
         let address = |number: &usize| self.fleet.node(*number).address().to_string();
-        let wanted: Vec<_> = numbers.iter().map(address).collect();
+        let expected: Vec<_> = numbers.iter().map(address).collect();
         wait_for("DNS lists the expected nodes", PATIENCE, || {
-            let found = self.addresses();
-            match found == wanted {
+            let actual = self.addresses();
+            match actual == expected {
                 true => Ok(()),
-                false => Err(format!("got {found:?}; expected {wanted:?}")),
+                false => Err(format!("got {actual:?}; expected {expected:?}")),
             }
         });
     }
 
-    /// Waits until `hafleet dns`, asked of node `number`, says `words` of what is held back, and returns all that it says.
+    /// Waits until `hafleet dns` on node `number` reports a held-back change whose reason contains `fragment`, and
+    /// returns its output.
     #[track_caller]
-    pub fn wait_held_back(&self, number: usize, words: &str) -> v1::ListDnsResponse {
+    pub fn wait_held_back(&self, number: usize, fragment: &str) -> v1::ListDnsResponse {
         self.wait_list(number, |list| {
             let mut reasons = list.names.iter().flat_map(|name| &name.held_back);
-            reasons.any(|reason| reason.contains(words))
+            reasons.any(|reason| reason.contains(fragment))
         })
     }
 
-    /// Waits until `hafleet dns`, asked of node `number`, satisfies `condition`.
+    /// Waits until the output of `hafleet dns` on node `number` satisfies `condition`.
     #[track_caller]
     pub fn wait_list(
         &self,
@@ -242,11 +238,11 @@ impl Published {
     ) -> v1::ListDnsResponse {
         wait_for("`hafleet dns` reports the expected state", PATIENCE, || {
             let client = self.fleet.client_of(number);
-            let finished = client.run(&["dns", "--output", "json"]);
-            if finished.code != Some(0) {
-                return Err(finished.to_string());
+            let output = client.run(&["dns", "--output", "json"]);
+            if output.code != Some(0) {
+                return Err(output.to_string());
             }
-            let list: v1::ListDnsResponse = finished.json();
+            let list: v1::ListDnsResponse = output.json();
             match condition(&list) {
                 true => Ok(list),
                 false => Err(format!("{list:#?}")),
@@ -254,7 +250,7 @@ impl Published {
         })
     }
 
-    /// Waits until something of node `number`'s is held at the witness.
+    /// Waits until the recorder is holding a batch from node `number`.
     #[track_caller]
     pub fn wait_under_way(&self, number: usize) {
         let address = self.fleet.node(number).address();
@@ -266,16 +262,16 @@ impl Published {
         });
     }
 
-    /// Waits until the server has refused a batch of node `number`.
+    /// Waits until Route 53 has rejected a batch from node `number`.
     #[track_caller]
     pub fn wait_refused(&self, number: usize) {
         let address = self.fleet.node(number).address();
         wait_for("Route 53 rejects a stale batch", PATIENCE, || {
             let batches = self.witness().batches();
-            let is_refused = batches
+            let is_rejected = batches
                 .iter()
                 .any(|batch| batch.from == address && !batch.is_applied);
-            match is_refused {
+            match is_rejected {
                 true => Ok(()),
                 false => Err(format!("{batches:#?}")),
             }

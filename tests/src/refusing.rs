@@ -1,4 +1,4 @@
-//! An issuer of certificates that makes none: each of its directories has another reason.
+//! A mock ACME CA that never issues a certificate. Each of its directories fails in a different way.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -12,21 +12,21 @@ use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use crate::namespace::Namespace;
 
 const PORT: u16 = 14_001;
-/// So long, in seconds, it wants to be left alone.
+/// The `Retry-After` value of every error response.
 pub const LEFT_ALONE: i64 = 7_200;
-/// What it says where certificates are limited.
+/// The problem detail of a rate-limited order.
 pub const LIMITED: &str = "too many certificates for these names";
-/// Where a person has it go on that waits for one.
+/// The URL that a user must visit to unpause the account.
 pub const WAY_OUT: &str = "https://portal.issuer.test/sfe/v1/unpause?jwt=a.b-c_d";
-/// What CAA records call it.
+/// The name that identifies this CA in CAA records.
 pub const IDENTITY: &str = "issuer.test";
 
-/// It answers as long as its namespace is there:
+/// The mock CA, which serves these directories for the lifetime of its namespace:
 ///
-/// - `busy`: 503, and when to come again.
-/// - `page`: a page for people, as a portal in between does.
-/// - `limited`, `staging`: an issuer up to the order, which it refuses.
-/// - `paused`: the same, until a person has opened [`WAY_OUT`].
+/// - `busy`: responds with 503 and `Retry-After`.
+/// - `page`: responds with an HTML page, like a captive portal.
+/// - `limited`, `staging`: accept accounts, but reject orders as rate limited.
+/// - `paused`: rejects orders with a request to visit [`UNPAUSE_URL`].
 #[derive(Debug)]
 pub struct Refusing {
     address: SocketAddr,
@@ -35,48 +35,48 @@ pub struct Refusing {
 }
 
 impl Refusing {
-    /// Starts one in `namespace`, where `address` is.
+    /// Starts the CA at `address` in `namespace`.
     pub fn start(namespace: &Namespace, address: Ipv4Addr) -> Self {
         let key = KeyPair::generate().unwrap();
-        let names = CertificateParams::new([address.to_string()]).unwrap();
-        let certificate = names.self_signed(&key).unwrap();
+        let params = CertificateParams::new([address.to_string()]).unwrap();
+        let certificate = params.self_signed(&key).unwrap();
         let der = PrivatePkcs8KeyDer::from(key.serialize_der());
         let config = ServerConfig::builder().with_no_client_auth();
         let config = config.with_single_cert(vec![certificate.der().clone()], der.into());
         let config = Arc::new(config.unwrap());
         let address = SocketAddr::from((address, PORT));
         let listener = namespace.run(|| TcpListener::bind(address)).unwrap();
-        let asked = Arc::new(Mutex::default());
-        let log = Arc::clone(&asked);
+        let request_paths = Arc::new(Mutex::default());
+        let log = Arc::clone(&request_paths);
         namespace.thread(move || {
             for stream in listener.incoming().flatten() {
                 let connection = ServerConnection::new(Arc::clone(&config)).unwrap();
-                // A caller that goes away is no matter of this one.
+                // A client that disconnects is not an error.
                 let _ = answer(StreamOwned::new(connection, stream), address, &log);
             }
         });
         Self {
             address,
             authority: certificate.pem(),
-            asked,
+            asked: request_paths,
         }
     }
 
-    /// The address of its directory `kind`.
-    pub fn directory(&self, kind: &str) -> String {
-        format!("https://{}/{kind}/dir", self.address)
+    /// Returns the URL of the directory called `scenario`.
+    pub fn directory(&self, scenario: &str) -> String {
+        format!("https://{}/{scenario}/dir", self.address)
     }
 
-    /// The authority of its own TLS, as PEM.
+    /// Returns the certificate that clients must trust to connect to the CA.
     pub fn authority(&self) -> &str {
         &self.authority
     }
 
-    /// How many orders the directory `kind` has got.
-    pub fn orders(&self, kind: &str) -> usize {
-        let asked = self.asked.lock().unwrap_or_else(PoisonError::into_inner);
-        let path = format!("/{kind}/order");
-        asked.iter().filter(|asked| **asked == path).count()
+    /// Returns the number of orders that the directory `scenario` has received.
+    pub fn orders(&self, scenario: &str) -> usize {
+        let paths = self.asked.lock().unwrap_or_else(PoisonError::into_inner);
+        let path = format!("/{scenario}/order");
+        paths.iter().filter(|requested| **requested == path).count()
     }
 }
 
@@ -89,26 +89,26 @@ fn answer(
         .sock
         .set_read_timeout(Some(Duration::from_secs(10)))?;
     let mut reader = BufReader::new(&mut stream);
-    let (mut first, mut length) = (String::new(), 0);
-    reader.read_line(&mut first)?;
+    let (mut request_line, mut length) = (String::new(), 0);
+    reader.read_line(&mut request_line)?;
     loop {
         let mut line = String::new();
         reader.read_line(&mut line)?;
         if line.trim().is_empty() {
             break;
         }
-        if let Some(found) = line.to_ascii_lowercase().strip_prefix("content-length:") {
-            length = found.trim().parse().unwrap_or(0);
+        if let Some(value) = line.to_ascii_lowercase().strip_prefix("content-length:") {
+            length = value.trim().parse().unwrap_or(0);
         }
     }
     std::io::copy(&mut reader.take(length), &mut std::io::sink())?;
-    let path = first.split(' ').nth(1).unwrap_or_default().to_owned();
-    let (kind, what) = path
+    let path = request_line.split(' ').nth(1).unwrap_or_default().to_owned();
+    let (scenario, resource) = path
         .trim_start_matches('/')
         .split_once('/')
         .unwrap_or_default();
-    let url = |what: &str| format!("https://{address}/{kind}/{what}");
-    let (status, form, body) = match (kind, what) {
+    let url = |resource: &str| format!("https://{address}/{scenario}/{resource}");
+    let (status, content_type, body) = match (scenario, resource) {
         ("busy", _) => (
             "503 Service Unavailable",
             "text/html",
@@ -124,12 +124,12 @@ fn answer(
         }
         (_, "account") => ("201 Created", "application/json", "{}".to_owned()),
         (_, "order") => {
-            let detail = match kind {
+            let detail = match scenario {
                 "paused" => format!("Orders for these names are paused. Please visit: {WAY_OUT}"),
                 _ => LIMITED.to_owned(),
             };
-            let kind = "urn:ietf:params:acme:error:rateLimited";
-            let problem = serde_json::json!({"type": kind, "detail": detail});
+            let problem_type = "urn:ietf:params:acme:error:rateLimited";
+            let problem = serde_json::json!({"type": problem_type, "detail": detail});
             (
                 "429 Too Many Requests",
                 "application/problem+json",
@@ -138,13 +138,13 @@ fn answer(
         }
         _ => ("200 OK", "application/json", String::new()),
     };
-    let retry = match status.starts_with(['4', '5']) {
+    let retry_after = match status.starts_with(['4', '5']) {
         true => format!("Retry-After: {LEFT_ALONE}\r\n"),
         false => String::new(),
     };
     write!(
         stream,
-        "HTTP/1.1 {status}\r\nContent-Type: {form}\r\n{retry}Replay-Nonce: bm9uY2U\r\nLocation: {}\r\nConnection: close\r\n\
+        "HTTP/1.1 {status}\r\nContent-Type: {content_type}\r\n{retry_after}Replay-Nonce: bm9uY2U\r\nLocation: {}\r\nConnection: close\r\n\
          Content-Length: {}\r\n\r\n{body}",
         url("accounts/1"),
         body.len()

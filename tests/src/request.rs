@@ -1,4 +1,4 @@
-//! Requests over HTTP/1.1, each on a connection of its own, with the kinds of failure told apart.
+//! A minimal HTTP/1.1 client that distinguishes the ways in which a request can fail.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::SocketAddr;
@@ -10,22 +10,20 @@ use tokio::time::timeout;
 
 use crate::namespace::Namespace;
 
-/// How a request failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Fault {
-    /// Nothing listens.
+    /// The connection was refused.
     Refused,
-    /// The connection was reset.
     Reset,
-    /// No whole answer in time.
+    /// No complete response arrived in time.
     TimedOut,
-    /// The connection ended before the answer did.
+    /// The connection closed before the response was complete.
     Truncated,
-    /// There is no way to the address.
+    /// There is no route to the host or network.
     Unreachable,
-    /// An answer other than 200.
+    /// The response had a status other than 200.
     Status(u16),
-    /// Anything else that the system says.
+    /// Any other I/O error.
     Other(ErrorKind),
 }
 
@@ -58,16 +56,15 @@ impl From<std::io::Error> for Fault {
     }
 }
 
-/// A whole answer of status 200.
+/// A complete response with status 200.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answer {
     head: String,
-    /// The body.
     pub body: String,
 }
 
 impl Answer {
-    /// The value of the header `name`, which is given in lower case.
+    /// Returns the value of the header `name`, ignoring case.
     pub fn header(&self, name: &str) -> Option<&str> {
         let fields = self
             .head
@@ -81,12 +78,12 @@ impl Answer {
     }
 }
 
-/// Asks `address` for `path` on a new connection, which the answer ends.
+/// Sends `GET path` to `address` on a new connection, with `Connection: close`.
 ///
 /// # Errors
-/// How it failed, within `limit`.
-pub async fn ask(address: SocketAddr, path: &str, limit: Duration) -> Result<Answer, Fault> {
-    timeout(limit, attempt(address, path))
+/// Fails unless a complete 200 response arrives within `time_limit`.
+pub async fn ask(address: SocketAddr, path: &str, time_limit: Duration) -> Result<Answer, Fault> {
+    timeout(time_limit, attempt(address, path))
         .await
         .unwrap_or(Err(Fault::TimedOut))
 }
@@ -101,7 +98,7 @@ async fn attempt(address: SocketAddr, path: &str) -> Result<Answer, Fault> {
     read(&bytes)
 }
 
-/// The answer in `bytes`, which is [`Fault::Truncated`] as long as some of it is missing.
+/// Parses a response. Returns [`RequestError::Truncated`] while `bytes` is incomplete.
 pub(crate) fn read(bytes: &[u8]) -> Result<Answer, Fault> {
     let text = String::from_utf8_lossy(bytes);
     let (head, body) = text.split_once("\r\n\r\n").ok_or(Fault::Truncated)?;
@@ -113,55 +110,55 @@ pub(crate) fn read(bytes: &[u8]) -> Result<Answer, Fault> {
     if status != 200 {
         return Err(Fault::Status(status));
     }
-    let answer = Answer {
+    let response = Answer {
         head: head.to_owned(),
         body: body.to_owned(),
     };
-    let announced = answer
+    let content_length = response
         .header("content-length")
         .and_then(|length| length.parse::<usize>().ok());
-    match announced {
+    match content_length {
         Some(length) if length != body.len() => Err(Fault::Truncated),
-        _ => Ok(answer),
+        _ => Ok(response),
     }
 }
 
-/// [`ask`] for `/` from inside `namespace`, for callers that are not asynchronous.
+/// Sends `GET /` from `namespace` and blocks until it completes.
 ///
 /// # Errors
-/// How it failed, within `limit`.
+/// See [`http_get`].
 pub fn ask_from(
     namespace: &Namespace,
     address: SocketAddr,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<Answer, Fault> {
-    namespace.run(|| runtime().block_on(ask(address, "/", limit)))
+    namespace.run(|| runtime().block_on(ask(address, "/", timeout)))
 }
 
-/// A connection that is kept from one request to the next.
+/// A blocking HTTP connection that is reused across requests.
 #[derive(Debug)]
 pub struct Kept {
     stream: std::net::TcpStream,
 }
 
 impl Kept {
-    /// Connects to `address` from inside `namespace`.
+    /// Connects to `address` from `namespace`.
     ///
     /// # Errors
-    /// How that failed.
+    /// Fails if the connection cannot be established within five seconds.
     pub fn open(namespace: &Namespace, address: SocketAddr) -> Result<Self, Fault> {
-        let limit = Duration::from_secs(5);
-        let stream = namespace.run(|| std::net::TcpStream::connect_timeout(&address, limit))?;
-        stream.set_read_timeout(Some(limit))?;
+        let timeout = Duration::from_secs(5);
+        let stream = namespace.run(|| std::net::TcpStream::connect_timeout(&address, timeout))?;
+        stream.set_read_timeout(Some(timeout))?;
         Ok(Self { stream })
     }
 
-    /// Asks for `path` and reads the whole answer, whose length has to be announced.
+    /// Sends `GET path` and reads the response, which must have a `Content-Length`.
     ///
     /// # Errors
-    /// How that failed; the connection cannot be used any more then.
+    /// Fails unless a complete 200 response arrives. The connection is unusable afterwards.
     pub fn ask(&mut self, path: &str) -> Result<Answer, Fault> {
-        // In one piece: the second of two would wait 40 ms for the first to be acknowledged.
+        // Use a single write. A second one would wait 40 ms for the delayed ACK of the first.
         let request = format!("GET {path} HTTP/1.1\r\nHost: kept\r\n\r\n");
         self.stream.write_all(request.as_bytes())?;
         let (mut bytes, mut buffer) = (Vec::new(), [0; 4096]);
@@ -170,13 +167,13 @@ impl Kept {
             bytes.extend_from_slice(&buffer[..length]);
             match read(&bytes) {
                 Err(Fault::Truncated) if length > 0 => {}
-                answered => return answered,
+                result => return result,
             }
         }
     }
 }
 
-/// A runtime for the thread that calls.
+/// Builds a single-threaded tokio runtime.
 pub fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -189,14 +186,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_body_shorter_than_announced_is_truncated() {
-        let whole = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nX-Marker: 7\r\n\r\nhi";
-        let answer = read(whole).unwrap();
+    fn body_shorter_than_content_length_is_truncated() {
+        let complete = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nX-Marker: 7\r\n\r\nhi";
+        let response = read(complete).unwrap();
         assert_eq!(
-            (answer.header("x-marker"), answer.body.as_str()),
+            (response.header("x-marker"), response.body.as_str()),
             (Some("7"), "hi")
         );
-        assert_eq!(read(&whole[..whole.len() - 1]), Err(Fault::Truncated));
+        assert_eq!(read(&complete[..complete.len() - 1]), Err(Fault::Truncated));
         assert_eq!(read(b""), Err(Fault::Truncated));
         assert_eq!(read(b"HTTP/1.1 503 No\r\n\r\n"), Err(Fault::Status(503)));
     }

@@ -1,4 +1,4 @@
-//! A directory of a test's own, and the removal of those that killed tests left.
+//! Temporary directories for tests, and cleanup of those that killed tests left behind.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,10 +9,10 @@ use tempfile::TempDir;
 
 use crate::disk::unmount_below;
 
-/// What the names of all that tests make begin with; the process id follows.
+/// The name prefix of all directories, namespaces and cgroups that tests create. The test's PID follows it.
 pub const PREFIX: &str = "haft";
 
-/// A directory that goes when it is dropped. Its path is short, so that sockets can live in it.
+/// A temporary directory, which is removed on drop. Its path is short enough for Unix sockets.
 #[derive(Debug)]
 pub struct Scratch {
     directory: TempDir,
@@ -20,7 +20,6 @@ pub struct Scratch {
 }
 
 impl Scratch {
-    /// An empty directory.
     pub fn new() -> Self {
         static SWEPT: Once = Once::new();
         SWEPT.call_once(sweep);
@@ -35,29 +34,28 @@ impl Scratch {
         }
     }
 
-    /// Where it is.
     pub fn path(&self) -> &Path {
         self.directory.path()
     }
 
-    /// A directory in it.
+    /// Creates the subdirectory `name` if necessary, and returns its path.
     pub fn directory(&self, name: &str) -> PathBuf {
         let path = self.path().join(name);
         fs::create_dir_all(&path).expect("scratch subdirectory should be created");
         path
     }
 
-    /// A new file in it with `content`, whose name ends with `ending`.
-    pub fn file(&self, ending: &str, content: &str) -> PathBuf {
-        let path = self.new_path(ending);
+    /// Writes `content` to a new file whose name ends with `suffix`, and returns its path.
+    pub fn file(&self, suffix: &str, content: &str) -> PathBuf {
+        let path = self.new_path(suffix);
         fs::write(&path, content).expect("scratch file should be writable");
         path
     }
 
-    /// A path in it at which nothing is yet, whose name ends with `ending`.
-    pub fn new_path(&self, ending: &str) -> PathBuf {
+    /// Returns an unused path whose name ends with `suffix`.
+    pub fn new_path(&self, suffix: &str) -> PathBuf {
         self.path().join(format!(
-            "{}-{ending}",
+            "{}-{suffix}",
             self.files.fetch_add(1, Ordering::Relaxed)
         ))
     }
@@ -69,18 +67,18 @@ impl Default for Scratch {
     }
 }
 
-/// What the names of all that this process makes begin with.
+/// Returns the name prefix of all resources that this process creates.
 pub(crate) fn own_name() -> String {
     format!("{PREFIX}{}", std::process::id())
 }
 
-/// Whether `name` is of something that a test process made which is gone.
+/// Returns whether `name` belongs to a resource of a test process that no longer exists.
 pub(crate) fn is_left_over(name: &str) -> bool {
-    let maker = name
+    let owner = name
         .strip_prefix(PREFIX)
         .and_then(|rest| rest.split('-').next());
-    let maker = maker.and_then(|id| id.parse::<u32>().ok());
-    maker.is_some_and(|id| !Path::new(&format!("/proc/{id}")).exists())
+    let owner = owner.and_then(|pid| pid.parse::<u32>().ok());
+    owner.is_some_and(|pid| !Path::new(&format!("/proc/{pid}")).exists())
 }
 
 fn sweep() {
@@ -90,7 +88,7 @@ fn sweep() {
     for entry in entries.flatten() {
         if entry.file_name().to_str().is_some_and(is_left_over) {
             unmount_below(&entry.path());
-            // Another test may be removing it as well.
+            // Another test may be removing it concurrently.
             let _ = fs::remove_dir_all(entry.path());
         }
     }

@@ -1,21 +1,21 @@
-//! The specs that tests apply.
+//! Basic specs whose responses identify the spec that served them.
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
 
-/// Where HAProxy listens on every node.
+/// The port of the frontend on every node.
 pub const TRAFFIC_PORT: u16 = 8080;
 
-/// The header by which answers tell which spec served them.
+/// The response header that identifies the spec.
 pub const MARKER: &str = "x-marker";
 
-/// A frontend on [`TRAFFIC_PORT`] that marks its answers with `marker`, before `servers`. Another marker needs a
-/// reload.
+/// Returns a spec with a frontend on [`TRAFFIC_PORT`] that forwards to `servers` and sets [`MARKER_HEADER`] to
+/// `marker`. Changing the marker requires a reload.
 pub fn marked(marker: &str, servers: &[SocketAddr]) -> String {
     on_ports(marker, &[TRAFFIC_PORT], servers)
 }
 
-/// [`marked`], on further ports.
+/// Like [`marked_spec`], but binds `ports`.
 pub fn on_ports(marker: &str, ports: &[u16], servers: &[SocketAddr]) -> String {
     let mut text = String::from("version: 1\nfrontends:\n  - name: web\n    binds:\n");
     for port in ports {

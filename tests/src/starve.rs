@@ -1,8 +1,8 @@
-//! Processes that get little of the processor.
+//! Starves processes of CPU time.
 //!
-//! A control group limits them where the machine lets us make one: the unified hierarchy (`cpu.max`, Linux's
-//! Documentation/admin-guide/cgroup-v2.rst) or the older one (`cpu.cfs_quota_us`, scheduler/sched-bwc.rst). Elsewhere they
-//! are stopped and go on again and again.
+//! The limit is a cgroup quota where the host allows it: `cpu.max` with cgroup v2 (Linux's
+//! Documentation/admin-guide/cgroup-v2.rst), or `cpu.cfs_quota_us` with v1 (scheduler/sched-bwc.rst). Otherwise the
+//! processes are alternately stopped and continued with signals.
 
 use std::fs;
 use std::io;
@@ -19,10 +19,10 @@ use crate::process::Process;
 use crate::scratch;
 use crate::wait_until;
 
-/// Of which a process gets its share.
+/// The period over which a process gets its share of CPU time.
 const PERIOD: Duration = Duration::from_millis(100);
 
-/// Processes that each get a share of one processor, until this is dropped.
+/// A guard that limits each of some processes to a share of one CPU until it is dropped.
 pub struct Starved {
     how: How,
 }
@@ -37,11 +37,11 @@ enum How {
 }
 
 impl Starved {
-    /// Gives each of `processes`, and what it starts from now on, `percent` of a processor.
+    /// Limits each of `processes`, including its future children, to `percent` of one CPU.
     pub fn limit(processes: Vec<Process>, percent: u32) -> Self {
         match groups(&processes, percent) {
-            Ok(groups) => Self {
-                how: How::Groups(groups),
+            Ok(cgroups) => Self {
+                how: How::Groups(cgroups),
             },
             Err(error) => {
                 eprintln!("cannot create cgroups ({error}); throttling processes with signals");
@@ -50,7 +50,7 @@ impl Starved {
         }
     }
 
-    /// In words, how they are limited.
+    /// Describes the throttling mechanism, for reports.
     pub fn how(&self) -> &'static str {
         match &self.how {
             How::Groups(_) => "by control groups",
@@ -59,21 +59,21 @@ impl Starved {
     }
 
     fn by_signals(processes: Vec<Process>, percent: u32) -> Self {
-        let is_over = Arc::new(AtomicBool::new(false));
-        let (over, all) = (Arc::clone(&is_over), processes.clone());
-        let run = PERIOD * percent / 100;
+        let stop = Arc::new(AtomicBool::new(false));
+        let (stopped, targets) = (Arc::clone(&stop), processes.clone());
+        let run_time = PERIOD * percent / 100;
         let thread = std::thread::spawn(move || {
-            while !over.load(Ordering::Relaxed) {
-                all.iter().for_each(|process| process.signal(Signal::STOP));
-                hold(PERIOD.saturating_sub(run));
-                all.iter().for_each(|process| process.signal(Signal::CONT));
-                hold(run);
+            while !stopped.load(Ordering::Relaxed) {
+                targets.iter().for_each(|process| process.signal(Signal::STOP));
+                hold(PERIOD.saturating_sub(run_time));
+                targets.iter().for_each(|process| process.signal(Signal::CONT));
+                hold(run_time);
             }
         });
         Self {
             how: How::Signals {
                 processes,
-                is_over,
+                is_over: stop,
                 thread: Some(thread),
             },
         }
@@ -83,13 +83,13 @@ impl Starved {
 impl Drop for Starved {
     fn drop(&mut self) {
         match &mut self.how {
-            How::Groups(groups) => groups.iter().for_each(|group| remove(group)),
+            How::Groups(cgroups) => cgroups.iter().for_each(|cgroup| remove(cgroup)),
             How::Signals {
                 processes,
-                is_over,
+                is_over: stop,
                 thread,
             } => {
-                is_over.store(true, Ordering::Relaxed);
+                stop.store(true, Ordering::Relaxed);
                 if let Some(thread) = thread.take() {
                     let _ = thread.join();
                 }
@@ -109,71 +109,70 @@ fn hold(time: Duration) {
     std::thread::sleep(time);
 }
 
-/// One group for each process.
+/// Creates one cgroup per process.
 fn groups(processes: &[Process], percent: u32) -> io::Result<Vec<PathBuf>> {
-    let mut made = Vec::new();
+    let mut created = Vec::new();
     for process in processes {
         let name = format!("{}-{}-{}", scratch::PREFIX, std::process::id(), process.pid);
         match group(&name, process, percent) {
-            Ok(group) => made.push(group),
+            Ok(cgroup) => created.push(cgroup),
             Err(error) => {
-                made.iter().for_each(|group| remove(group));
+                created.iter().for_each(|cgroup| remove(cgroup));
                 return Err(error);
             }
         }
     }
-    Ok(made)
+    Ok(created)
 }
 
 fn group(name: &str, process: &Process, percent: u32) -> io::Result<PathBuf> {
     let period = PERIOD.as_micros();
     let quota = period * u128::from(percent) / 100;
-    let unified = Path::new("/sys/fs/cgroup").join(name);
-    let older = Path::new("/sys/fs/cgroup/cpu").join(name);
-    let (group, settings) = if Path::new("/sys/fs/cgroup/cgroup.controllers").exists() {
+    let v2_path = Path::new("/sys/fs/cgroup").join(name);
+    let v1_path = Path::new("/sys/fs/cgroup/cpu").join(name);
+    let (cgroup, settings) = if Path::new("/sys/fs/cgroup/cgroup.controllers").exists() {
         let limit = vec![("cpu.max", format!("{quota} {period}"))];
-        (unified, limit)
+        (v2_path, limit)
     } else {
         let limit = vec![
             ("cpu.cfs_period_us", period.to_string()),
             ("cpu.cfs_quota_us", quota.to_string()),
         ];
-        (older, limit)
+        (v1_path, limit)
     };
-    fs::create_dir(&group)?;
-    let fill = || {
+    fs::create_dir(&cgroup)?;
+    let configure = || {
         for (file, value) in &settings {
-            fs::write(group.join(file), value)?;
+            fs::write(cgroup.join(file), value)?;
         }
-        fs::write(group.join("cgroup.procs"), process.pid.to_string())
+        fs::write(cgroup.join("cgroup.procs"), process.pid.to_string())
     };
-    fill().inspect_err(|_| remove(&group))?;
-    Ok(group)
+    configure().inspect_err(|_| remove(&cgroup))?;
+    Ok(cgroup)
 }
 
-/// Moves what is in `group` to the one above, and removes it.
-fn remove(group: &Path) {
-    let parent = group.parent().unwrap_or(group);
-    let empty = || {
-        let all = fs::read_to_string(group.join("cgroup.procs")).unwrap_or_default();
-        for pid in all.lines() {
-            // A process that has just ended cannot be moved, and need not be.
+/// Moves the processes in `cgroup` to its parent and removes it.
+fn remove(cgroup: &Path) {
+    let parent = cgroup.parent().unwrap_or(cgroup);
+    let try_remove = || {
+        let pids = fs::read_to_string(cgroup.join("cgroup.procs")).unwrap_or_default();
+        for pid in pids.lines() {
+            // A process that has just exited cannot be moved, which is fine.
             let _ = fs::write(parent.join("cgroup.procs"), pid);
         }
-        fs::remove_dir(group).is_ok() || !group.exists()
+        fs::remove_dir(cgroup).is_ok() || !cgroup.exists()
     };
-    wait_until("the cgroup is empty", Duration::from_secs(10), empty);
+    wait_until("the cgroup is empty", Duration::from_secs(10), try_remove);
 }
 
-/// Programs that keep processors busy, until this is dropped.
+/// Busy loops that saturate the CPUs until this value is dropped.
 pub struct Busy {
     programs: Vec<Child>,
-    /// When they began.
     pub since: Instant,
 }
 
 impl Busy {
-    /// One for each processor.
+    /// Starts one busy loop per CPU.
     pub fn all_processors() -> Self {
         let count = std::thread::available_parallelism().map_or(2, usize::from);
         let spin = || {
@@ -192,10 +191,10 @@ impl Busy {
 
 impl Drop for Busy {
     fn drop(&mut self) {
-        for program in &mut self.programs {
-            // It runs until it is killed.
-            let _ = program.kill();
-            let _ = program.wait();
+        for child in &mut self.programs {
+            // The loop never exits on its own.
+            let _ = child.kill();
+            let _ = child.wait();
         }
     }
 }

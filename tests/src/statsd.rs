@@ -1,4 +1,4 @@
-//! A receiver of StatsD, Etsy's own, and what it was told.
+//! Runs Etsy's StatsD server and reads the metrics that it has received.
 
 use std::fs;
 use std::path::PathBuf;
@@ -14,14 +14,14 @@ use crate::namespace::Namespace;
 use crate::scratch::Scratch;
 use crate::wait_for;
 
-/// Listens on port 8125 of the loopback address, and ends when it is dropped.
+/// A StatsD server on 127.0.0.1:8125, which is killed on drop.
 #[derive(Debug)]
 pub struct Statsd {
     child: Child,
     told: PathBuf,
 }
 
-/// What it has at one flush.
+/// The metrics of one flush interval.
 #[derive(Debug, Default, Deserialize)]
 struct Flush {
     counters: serde_json::Map<String, serde_json::Value>,
@@ -29,10 +29,10 @@ struct Flush {
 }
 
 impl Statsd {
-    /// Starts it in `namespace`. `make test-tools` installs it.
+    /// Starts the server in `namespace`.
     ///
     /// # Panics
-    /// When it is not installed.
+    /// Panics if StatsD is not installed (`make test-tools`).
     pub fn start(namespace: &Namespace, scratch: &Scratch) -> Self {
         let program = repository().join(".tools/statsd/node_modules/statsd/stats.js");
         assert!(
@@ -45,24 +45,24 @@ impl Statsd {
             "{{port: 8125, address: '127.0.0.1', mgmt_address: '127.0.0.1', flushInterval: 500, backends: [{backend:?}]}}"
         );
         let settings = scratch.file("statsd.js", &settings);
-        let told = scratch.new_path("statsd.told");
-        let output = fs::File::create(&told).expect("file should be writable");
+        let output_path = scratch.new_path("statsd.told");
+        let output = fs::File::create(&output_path).expect("file should be writable");
         let mut command = Command::new("node");
         command.arg(program).arg(settings).stdout(output);
         Self {
             child: namespace.spawn(&mut command),
-            told,
+            told: output_path,
         }
     }
 
-    /// The sum of all that was counted as `name`.
+    /// Returns the sum of the counter `name` over all flushes.
     pub fn counted(&self, name: &str) -> f64 {
         let flushes = self.flushes();
-        let counted = flushes.iter().filter_map(|flush| flush.counters.get(name));
-        counted.filter_map(serde_json::Value::as_f64).sum()
+        let values = flushes.iter().filter_map(|flush| flush.counters.get(name));
+        values.filter_map(serde_json::Value::as_f64).sum()
     }
 
-    /// The last value of the gauge `name`.
+    /// Returns the latest value of the gauge `name`.
     pub fn gauge(&self, name: &str) -> Option<f64> {
         let flushes = self.flushes();
         let mut gauges = flushes
@@ -73,9 +73,9 @@ impl Statsd {
     }
 
     fn flushes(&self) -> Vec<Flush> {
-        let told = fs::read_to_string(&self.told).unwrap_or_default();
-        let lines = told.lines().filter(|line| line.starts_with('{'));
-        // The last line may not be whole yet.
+        let output = fs::read_to_string(&self.told).unwrap_or_default();
+        let lines = output.lines().filter(|line| line.starts_with('{'));
+        // The last line may be incomplete.
         lines
             .filter_map(|line| serde_json::from_str(line).ok())
             .collect()
@@ -89,48 +89,50 @@ impl Drop for Statsd {
     }
 }
 
-/// What was told of the answers of node 1 over some reloads, and what clients got.
+/// The number of responses from node 1 across a series of reloads, as counted by StatsD and by the clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Compared {
-    /// Answers that were counted.
+    /// The responses that the agent reported to StatsD.
     pub told: u64,
-    /// Answers that clients got.
+    /// The responses that clients received.
     pub answered: u64,
 }
 
-/// Reloads the HAProxy of node 1 so often under a load of `rate` requests a second, each on a connection of its own, and
-/// compares. The node's agent has to push its figures each second to 127.0.0.1, plainly.
+/// Reloads the HAProxy of node 1 `reloads` times under `rate` requests per second, each on a new connection, and counts
+/// the responses.
+///
+/// The node's agent must push its metrics to 127.0.0.1 every second, in the plain StatsD format.
 ///
 /// # Panics
-/// When a spec is not served in time.
+/// Panics if a spec is not served in time.
 pub fn over_reloads(fleet: &Fleet, reloads: u32, rate: u32) -> Compared {
     let node = fleet.node(1);
     let statsd = Statsd::start(node.namespace(), fleet.scratch());
     let name = format!("hafleet.{}.frontend.web.responses_2xx", node.id());
-    let settled = |what: &str| {
+    let wait_stable = |description: &str| {
         let mut last = (f64::NAN, Instant::now());
-        wait_for(what, PATIENCE, || {
-            let now = statsd.counted(&name);
-            if now.to_bits() != last.0.to_bits() {
-                last = (now, Instant::now());
+        wait_for(description, PATIENCE, || {
+            let total = statsd.counted(&name);
+            if total.to_bits() != last.0.to_bits() {
+                last = (total, Instant::now());
             }
-            // Some rounds of the agent, and flushes of the receiver.
-            let is_settled = now > 0.0 && last.1.elapsed() > Duration::from_secs(4);
-            is_settled.then_some(now).ok_or(now)
+            // Allow for several pushes by the agent and flushes by the server.
+            let is_stable = total > 0.0 && last.1.elapsed() > Duration::from_secs(4);
+            is_stable.then_some(total).ok_or(total)
         })
     };
     let revision = fleet.apply(1, &fleet.spec("before"));
     fleet.wait_applied(&[1], &revision);
     fleet.wait_served_by(&[1], "before");
-    // What was pushed before the receiver listened is lost.
+    // Metrics that were pushed before the server started listening are lost.
     wait_for("StatsD receives the counter", PATIENCE, || {
-        fleet.ask(1).map_err(|fault| fault.to_string())?;
-        let counted = statsd.counted(&name);
-        (counted > 0.0)
+        fleet.ask(1).map_err(|error| error.to_string())?;
+        let total = statsd.counted(&name);
+        (total > 0.0)
             .then_some(())
             .ok_or("nothing yet".to_owned())
     });
-    let before = settled("the counter is stable before the reloads");
+    let before = wait_stable("the counter is stable before the reloads");
     let plan = Plan {
         targets: vec![node.traffic()],
         rate,
@@ -140,16 +142,16 @@ pub fn over_reloads(fleet: &Fleet, reloads: u32, rate: u32) -> Compared {
         let revision = fleet.apply(1, &fleet.spec(&format!("reload-{round}")));
         fleet.wait_applied(&[1], &revision);
     }
-    let outcome = load.stop();
-    let told = settled("the counter is stable after the reloads") - before;
+    let stats = load.stop();
+    let reported = wait_stable("the counter is stable after the reloads") - before;
     #[expect(
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss,
         reason = "the value is a count of responses"
     )]
-    let told = told as u64;
+    let reported = reported as u64;
     Compared {
-        told,
-        answered: outcome.sent - outcome.failed(),
+        told: reported,
+        answered: stats.sent - stats.failed(),
     }
 }

@@ -1,4 +1,4 @@
-//! Peers that say what no agent would: bytes that are not HTTP/2, and calls whose messages are garbage.
+//! A misbehaving peer, which sends bytes that are not HTTP/2 and RPCs with malformed messages to agents under test.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -18,10 +18,9 @@ use crate::namespace::Namespace;
 use crate::node::Node;
 use crate::request::runtime;
 
-/// How long a stranger waits for an answer.
 const LIMIT: Duration = Duration::from_secs(3);
 
-/// A program with an identity, in the namespace of a node, that speaks to agents.
+/// A client with a valid identity that sends arbitrary data to agents.
 #[derive(Debug)]
 pub struct Stranger<'a> {
     home: &'a Namespace,
@@ -29,20 +28,21 @@ pub struct Stranger<'a> {
 }
 
 impl<'a> Stranger<'a> {
-    /// In the namespace of `home`, with the identity in the directory `identity`.
-    pub fn new(home: &'a Node, identity: &Path) -> Self {
-        Self::elsewhere(home.namespace(), identity)
+    /// Creates a peer in the namespace of `node`, with the identity in the directory `identity`.
+    pub fn new(node: &'a Node, identity: &Path) -> Self {
+        Self::elsewhere(node.namespace(), identity)
     }
 
-    /// In the namespace `home`, with the identity in the directory `identity`.
-    pub fn elsewhere(home: &'a Namespace, identity: &Path) -> Self {
+    /// Creates a peer in `namespace`, with the identity in the directory `identity`.
+    pub fn elsewhere(namespace: &'a Namespace, identity: &Path) -> Self {
         hafleet_identity::install_default_provider();
         let credentials =
             Credentials::load(&IdentityFiles::from_directory(identity)).expect("identity should load");
-        Self { home, credentials }
+        Self { home: namespace, credentials }
     }
 
-    /// Sends `bytes` to the agent of `target` inside TLS, and returns what came back until that ended or stalled.
+    /// Sends `bytes` over TLS to the agent of `target`, and returns the data received until the connection closes or
+    /// stalls.
     pub fn send(&self, target: &Node, bytes: &[u8]) -> Vec<u8> {
         let config = self
             .credentials
@@ -59,34 +59,35 @@ impl<'a> Stranger<'a> {
                 .connect(name, stream)
                 .await
                 .expect("agent should accept the certificate");
-            let (mut answer, mut buffer) = (Vec::new(), [0; 4096]);
+            let (mut response, mut buffer) = (Vec::new(), [0; 4096]);
             let _ = stream.write_all(bytes).await;
             while let Ok(Ok(length @ 1..)) = timeout(LIMIT, stream.read(&mut buffer)).await {
-                answer.extend_from_slice(&buffer[..length]);
+                response.extend_from_slice(&buffer[..length]);
             }
-            answer
+            response
         })
     }
 
-    /// Sends `bytes` to the agent of `target` inside TLS as far as it takes them, and waits for nothing.
+    /// Sends as much of `bytes` over TLS as the agent of `target` accepts, without waiting for a response.
     pub fn throw(&self, target: &Node, bytes: &[u8]) {
         let config = self.credentials.client_config(Expected::AnyNode);
         let connector = tokio_rustls::TlsConnector::from(config.expect("TLS configuration should be valid"));
         let name = ServerName::IpAddress(std::net::IpAddr::from(target.address()).into());
-        let thrown = async {
+        let send = async {
             let stream = TcpStream::connect(target.endpoint()).await?;
             let mut stream = connector.connect(name, stream).await?;
             stream.write_all(bytes).await?;
             stream.flush().await
         };
-        // Whatever comes of it, the agent is what is looked at.
-        let _ = self.inside(async { timeout(LIMIT, thrown).await });
+        // The result does not matter, because the test checks the agent's health instead.
+        let _ = self.inside(async { timeout(LIMIT, send).await });
     }
 
-    /// Calls `path` (`/package.Service/Method`) of the agent of `target` with `messages`, each as it is.
+    /// Calls `path` (`/package.Service/Method`) on the agent of `target` with pre-encoded `messages`, and returns the
+    /// first response message.
     ///
     /// # Errors
-    /// The status with which the agent ended the call.
+    /// Returns the gRPC status if the call fails.
     pub fn call(
         &self,
         target: &Node,
@@ -108,28 +109,28 @@ impl<'a> Stranger<'a> {
                 Messages(messages),
             );
             let call = client.streaming(Request::new(messages), path, Verbatim);
-            let late = || Status::deadline_exceeded("timed out waiting for the agent's response");
-            let response = timeout(LIMIT, call).await.map_err(|_| late())??;
+            let timed_out = || Status::deadline_exceeded("timed out waiting for the agent's response");
+            let response = timeout(LIMIT, call).await.map_err(|_| timed_out())??;
             let message = timeout(LIMIT, response.into_inner().message())
                 .await
-                .map_err(|_| late())??;
+                .map_err(|_| timed_out())??;
             Ok(message.unwrap_or_default())
         })
     }
 
-    /// Tells the agent of `target` that the caller's run `generation` leaves the fleet. It is told as agents do when it is in the
-    /// name of the person whose identity is in the directory `person`.
+    /// Calls `AcceptLeave` on the agent of `target` for the caller's generation `generation`. If `user` is the
+    /// directory of a user's identity, the call is made on that user's behalf, as an agent would make it.
     ///
     /// # Errors
-    /// The status with which the agent refused.
+    /// Returns the gRPC status if the agent rejects the call.
     pub fn leaves(
         &self,
         target: &Node,
         generation: u64,
-        person: Option<&Path>,
+        user: Option<&Path>,
     ) -> Result<v1::WriteOverrideResponse, Status> {
-        let caller = person.map(|person| {
-            let certificate = IdentityFiles::from_directory(person).certificate;
+        let caller = user.map(|user| {
+            let certificate = IdentityFiles::from_directory(user).certificate;
             let vouched = self.credentials.vouch_for_holder_in(&certificate);
             let (identity, certificate) = vouched.expect("identity should belong to a user of the fleet");
             Caller::vouched(identity, certificate, ([192, 0, 2, 1], 4711).into())
@@ -144,13 +145,13 @@ impl<'a> Stranger<'a> {
             vouching::vouch(&mut request);
             hafleet_api::client(channel).accept_leave(request).await
         };
-        let answer = self.inside(async {
+        let response = self.inside(async {
             match caller {
                 Some(caller) => Box::pin(vouching::for_caller(caller, call)).await,
                 None => call.await,
             }
         });
-        answer.map(tonic::Response::into_inner)
+        response.map(tonic::Response::into_inner)
     }
 
     fn inside<T: Send>(&self, work: impl Future<Output = T> + Send) -> T {
@@ -158,7 +159,7 @@ impl<'a> Stranger<'a> {
     }
 }
 
-/// Messages that wait for nothing.
+/// A stream whose messages are all ready immediately.
 struct Messages(Vec<Vec<u8>>);
 
 impl tokio_stream::Stream for Messages {
@@ -168,16 +169,16 @@ impl tokio_stream::Stream for Messages {
         mut self: std::pin::Pin<&mut Self>,
         _: &mut std::task::Context<'_>,
     ) -> std::task::Poll<Option<Vec<u8>>> {
-        let rest = &mut self.0;
-        std::task::Poll::Ready(if rest.is_empty() {
+        let remaining = &mut self.0;
+        std::task::Poll::Ready(if remaining.is_empty() {
             None
         } else {
-            Some(rest.remove(0))
+            Some(remaining.remove(0))
         })
     }
 }
 
-/// A codec that takes messages for what they are: bytes.
+/// A codec that passes messages through as raw bytes.
 struct Verbatim;
 
 impl Codec for Verbatim {
@@ -199,8 +200,8 @@ impl Encoder for Verbatim {
     type Item = Vec<u8>;
     type Error = Status;
 
-    fn encode(&mut self, item: Vec<u8>, to: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        to.put_slice(&item);
+    fn encode(&mut self, item: Vec<u8>, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        buffer.put_slice(&item);
         Ok(())
     }
 }
@@ -209,9 +210,9 @@ impl Decoder for Verbatim {
     type Item = Vec<u8>;
     type Error = Status;
 
-    fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<Vec<u8>>, Status> {
-        let mut item = vec![0; from.remaining()];
-        from.copy_to_slice(&mut item);
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Vec<u8>>, Status> {
+        let mut item = vec![0; buffer.remaining()];
+        buffer.copy_to_slice(&mut item);
         Ok(Some(item))
     }
 }

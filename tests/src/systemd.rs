@@ -1,6 +1,6 @@
-//! A machine with a real systemd: process 1 of its own, with units of its own, in the network of a node.
+//! A lightweight machine that runs a real systemd as PID 1, with its own units, in a node's network namespace.
 //!
-//! Its root is this machine's with other files laid over it, so that it has the same programs; what it writes goes with it.
+//! Its root file system is an overlay on the host's, so it has the same programs, and its writes are discarded.
 
 use std::fs;
 use std::io::Write as _;
@@ -17,12 +17,12 @@ use crate::scratch::{is_left_over, own_name};
 
 const BOOT: &str = include_str!("systemd.sh");
 const SYSTEMD: &str = "/lib/systemd/systemd";
-/// What units wait for that are written for whole machines.
+/// The standard targets that packaged units depend on.
 const TARGETS: [&str; 4] = ["basic", "sysinit", "shutdown", "multi-user"];
-/// How long it may take to boot, and a unit to start or stop.
+/// The time allowed for systemd to boot.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// A running systemd. Everything on its machine goes when it is dropped.
+/// A running systemd. Dropping it destroys the machine with all its processes.
 #[derive(Debug)]
 pub struct Systemd {
     child: Child,
@@ -32,11 +32,13 @@ pub struct Systemd {
 }
 
 impl Systemd {
-    /// Boots one in `namespace`, whose files are in `directory`: those below `files` are laid over the root, and units are in
-    /// `files/units`. Says why where that cannot be done, so that a test can return early.
+    /// Boots a machine in `namespace`. `directory/files` is overlaid on the root, and `directory/files/units` contains
+    /// the units.
+    ///
+    /// If this host cannot boot systemd, prints a skip notice and returns `None`, so that the test can return early.
     ///
     /// # Panics
-    /// When it starts and does not come up.
+    /// Panics if systemd starts but does not finish booting.
     pub fn boot(namespace: &Namespace, directory: &Path) -> Option<Self> {
         match Self::try_boot(namespace, directory) {
             Ok(booted) => Some(booted),
@@ -53,13 +55,13 @@ impl Systemd {
         }
         let hierarchy = control_groups().ok_or("cgroup v2 is not mounted")?;
         sweep(&hierarchy);
-        let group = hierarchy.join(format!("{}-{}", own_name(), namespace.name()));
-        fs::create_dir(&group).map_err(|error| format!("{}: {error}", group.display()))?;
+        let cgroup = hierarchy.join(format!("{}-{}", own_name(), namespace.name()));
+        fs::create_dir(&cgroup).map_err(|error| format!("{}: {error}", cgroup.display()))?;
         write_targets(&directory.join("files/units"));
         let script = directory.join("boot.sh");
         fs::write(&script, BOOT).expect("boot script should be writable");
         let log = directory.join("boot.log");
-        let said = fs::File::create(&log).expect("log file should be writable");
+        let log_file = fs::File::create(&log).expect("log file should be writable");
         let mut command = Command::new("sh");
         command
             .arg("-c")
@@ -67,79 +69,79 @@ impl Systemd {
                 "echo $$ > \"$0/cgroup.procs\" && exec unshare --mount --pid --fork --kill-child --uts --ipc --cgroup \
                  sh \"$@\"",
             )
-            .arg(&group)
+            .arg(&cgroup)
             .args([&script, directory, &hafleet()])
             .stdin(Stdio::null())
-            .stdout(said.try_clone().expect("log file should be writable"))
-            .stderr(said);
+            .stdout(log_file.try_clone().expect("log file should be writable"))
+            .stderr(log_file);
         let mut child = namespace.spawn(&mut command);
-        let first = wait_for("systemd boots", PATIENCE, || {
+        let init = wait_for("systemd boots", PATIENCE, || {
             if let Ok(Some(status)) = child.try_wait() {
                 return Ok(Err(format!("{status}: {}", read(&log))));
             }
-            let first = first_below(child.id()).ok_or_else(|| read(&log))?;
-            let state = in_machine(&first, "systemctl", &["is-system-running"]);
+            let init = first_below(child.id()).ok_or_else(|| read(&log))?;
+            let state = in_machine(&init, "systemctl", &["is-system-running"]);
             let state = String::from_utf8_lossy(&state.stdout).trim().to_owned();
             match state == "running" {
-                true => Ok(Ok(first)),
+                true => Ok(Ok(init)),
                 false => Err(format!("{state}: {}", read(&log))),
             }
         });
-        match first {
-            Ok(first) => Ok(Self {
+        match init {
+            Ok(init) => Ok(Self {
                 child,
-                group,
+                group: cgroup,
                 log,
-                first,
+                first: init,
             }),
             Err(reason) => {
-                remove_group(&group);
+                remove_group(&cgroup);
                 Err(reason)
             }
         }
     }
 
-    /// Runs `systemctl` there.
-    pub fn systemctl(&self, words: &[&str]) -> Output {
-        self.run("systemctl", words)
+    /// Runs `systemctl` on the machine.
+    pub fn systemctl(&self, arguments: &[&str]) -> Output {
+        self.run("systemctl", arguments)
     }
 
-    /// Runs a program there to its end.
-    pub fn run(&self, program: &str, words: &[&str]) -> Output {
-        in_machine(&self.first, program, words)
+    /// Runs a program on the machine and waits for it to exit.
+    pub fn run(&self, program: &str, arguments: &[&str]) -> Output {
+        in_machine(&self.first, program, arguments)
     }
 
-    /// A program that can be started there.
+    /// Builds a command that runs `program` on the machine.
     pub fn command(&self, program: &str) -> Command {
         inside(&self.first, program)
     }
 
-    /// Runs `systemctl` there, which succeeds.
+    /// Runs `systemctl` on the machine and checks its exit status.
     ///
     /// # Panics
-    /// When it does not.
+    /// Panics if the command fails.
     #[track_caller]
-    pub fn order(&self, words: &[&str]) {
-        let output = self.systemctl(words);
+    pub fn order(&self, arguments: &[&str]) {
+        let output = self.systemctl(arguments);
         assert!(
             output.status.success(),
-            "systemctl {words:?}: {output:?}; {}",
+            "systemctl {arguments:?}: {output:?}; {}",
             read(&self.log)
         );
     }
 
-    /// A property of a unit, as `systemctl show` has it.
+    /// Returns a property of `unit` from `systemctl show`.
     pub fn property(&self, unit: &str, name: &str) -> String {
         let output = self.systemctl(&["show", "--value", "--property", name, unit]);
         String::from_utf8_lossy(&output.stdout).trim().to_owned()
     }
 
-    /// Where its file `path` is seen from here.
+    /// Translates `path` on the machine into a path that is accessible from the host.
     pub fn file(&self, path: &str) -> PathBuf {
         PathBuf::from(format!("/proc/{}/root{path}", self.first.pid))
     }
 
-    /// Writes its file `path`, for everybody to read.
+    /// Writes a world-readable file on the machine.
     pub fn write(&self, path: &str, text: &str) {
         let path = self.file(path);
         fs::create_dir_all(path.parent().expect("path should have a parent")).expect("directory should be accessible");
@@ -152,7 +154,7 @@ impl Systemd {
 
 impl Drop for Systemd {
     fn drop(&mut self) {
-        // With process 1 goes everybody in its namespace.
+        // Killing PID 1 kills all processes in its namespace.
         self.first.kill();
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -160,7 +162,7 @@ impl Drop for Systemd {
     }
 }
 
-/// The units that bring the machine up, without anything in them.
+/// Writes the empty targets that the machine boots into.
 fn write_targets(units: &Path) {
     fs::create_dir_all(units).expect("unit directory should be created");
     for target in TARGETS {
@@ -175,24 +177,24 @@ fn read(log: &Path) -> String {
     fs::read_to_string(log).unwrap_or_default()
 }
 
-/// Where control groups of version 2 are mounted.
+/// Returns the mount point of the cgroup v2 hierarchy.
 fn control_groups() -> Option<PathBuf> {
     let mounts = fs::read_to_string("/proc/self/mounts").ok()?;
     let mut fields = mounts
         .lines()
         .map(|line| line.split(' ').collect::<Vec<_>>());
-    let found = fields.find(|fields| fields.get(2) == Some(&"cgroup2"))?;
-    found.get(1).map(PathBuf::from)
+    let mount = fields.find(|fields| fields.get(2) == Some(&"cgroup2"))?;
+    mount.get(1).map(PathBuf::from)
 }
 
-/// The child of the process `parent`, once it is systemd.
+/// Returns the child of `parent` once it has executed systemd.
 fn first_below(parent: u32) -> Option<Process> {
     let children = fs::read_to_string(format!("/proc/{parent}/task/{parent}/children")).ok()?;
-    let first = children.split_whitespace().next()?.parse().ok()?;
-    Process::find(first).filter(|process| process.program == "systemd")
+    let pid = children.split_whitespace().next()?.parse().ok()?;
+    Process::find(pid).filter(|process| process.program == "systemd")
 }
 
-/// Removes what killed tests left in `hierarchy`.
+/// Removes the cgroups that killed tests left in `hierarchy`.
 fn sweep(hierarchy: &Path) {
     for entry in fs::read_dir(hierarchy).into_iter().flatten().flatten() {
         if entry.file_name().to_str().is_some_and(is_left_over) {
@@ -201,27 +203,28 @@ fn sweep(hierarchy: &Path) {
     }
 }
 
-fn in_machine(first: &Process, program: &str, words: &[&str]) -> Output {
-    let output = inside(first, program).args(words).output();
+fn in_machine(init: &Process, program: &str, arguments: &[&str]) -> Output {
+    let output = inside(init, program).args(arguments).output();
     output.expect("nsenter should start")
 }
 
-fn inside(first: &Process, program: &str) -> Command {
+fn inside(init: &Process, program: &str) -> Command {
     let mut command = Command::new("nsenter");
-    let pid = first.pid.to_string();
+    let pid = init.pid.to_string();
     command.args(["--all", "--target", &pid, program]);
     command
 }
 
-/// With those that systemd made below it; they are busy until the last of their processes is gone.
-fn remove_group(group: &Path) {
-    for entry in fs::read_dir(group).into_iter().flatten().flatten() {
+/// Removes a cgroup and the children that systemd created. Retries, because a cgroup is busy until its last process has
+/// exited.
+fn remove_group(cgroup: &Path) {
+    for entry in fs::read_dir(cgroup).into_iter().flatten().flatten() {
         if entry.path().is_dir() {
             remove_group(&entry.path());
         }
     }
     for _ in 0..200 {
-        match fs::remove_dir(group) {
+        match fs::remove_dir(cgroup) {
             Err(error) if error.kind() == std::io::ErrorKind::ResourceBusy => pause(),
             _ => break,
         }

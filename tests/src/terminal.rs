@@ -1,4 +1,4 @@
-//! The `hafleet` command on a terminal of its own, with somebody at the keys.
+//! Runs the `hafleet` CLI interactively on a pseudo-terminal.
 
 use std::fs;
 use std::io::Write as _;
@@ -11,17 +11,16 @@ use crate::deadline::wait_for;
 use crate::fleet::PATIENCE;
 use crate::machine::hafleet;
 
-/// The height of each.
 const ROWS: u16 = 20;
 
-/// The key that ends the input.
+/// Ctrl-D, which signals the end of input.
 pub const END: &str = "\u{4}";
 
-/// A command on a terminal that `script` makes. It ends when it is dropped.
+/// A command on a pseudo-terminal provided by `script`. The command is killed on drop.
 #[derive(Debug)]
 pub struct Terminal {
     process: Child,
-    /// All that was printed so far.
+    /// The file in which `script` records the output.
     output: PathBuf,
     columns: u16,
 }
@@ -34,24 +33,24 @@ impl Drop for Terminal {
 }
 
 impl Terminal {
-    /// `hafleet` with `arguments`, as `client` runs it, on a terminal of so many columns.
+    /// Starts `hafleet` with `arguments` and the endpoints and identity of `client`, on a terminal `columns` wide.
     pub fn start(client: &Client<'_>, columns: u16, arguments: &[&str]) -> Self {
         Self::start_as("xterm-256color", client, columns, arguments)
     }
 
-    /// The same on a terminal of the kind `term`.
+    /// Like [`Self::start`], but sets `TERM` to `term`.
     pub fn start_as(term: &str, client: &Client<'_>, columns: u16, arguments: &[&str]) -> Self {
         let output = client.scratch.new_path("screen");
-        let mut words: Vec<String> = arguments.iter().map(ToString::to_string).collect();
+        let mut all_arguments: Vec<String> = arguments.iter().map(ToString::to_string).collect();
         for endpoint in &client.endpoints {
-            words.extend(["--endpoint".to_owned(), endpoint.clone()]);
+            all_arguments.extend(["--endpoint".to_owned(), endpoint.clone()]);
         }
         if let Some(identity) = &client.identity {
-            words.extend(["--identity".to_owned(), identity.display().to_string()]);
+            all_arguments.extend(["--identity".to_owned(), identity.display().to_string()]);
         }
-        let words: String = words.iter().map(|word| format!(" '{word}'")).collect();
+        let quoted: String = all_arguments.iter().map(|argument| format!(" '{argument}'")).collect();
         let command = format!(
-            "stty rows {ROWS} cols {columns}; exec {}{words}",
+            "stty rows {ROWS} cols {columns}; exec {}{quoted}",
             hafleet().display()
         );
         let mut script = Command::new("script");
@@ -75,44 +74,44 @@ impl Terminal {
         }
     }
 
-    /// Runs a command until it asks whether to go on, after it has said `harm`; presses `keys`, and gives its exit status.
+    /// Runs a command until it shows `warning` and a confirmation prompt, types `keys`, and returns the exit status.
     #[track_caller]
     pub fn answered(
         client: &Client<'_>,
         arguments: &[&str],
-        harm: &str,
+        warning: &str,
         keys: &str,
     ) -> Option<i32> {
         let mut terminal = Self::start(client, 250, arguments);
         terminal.wait_shown("[y/N]");
-        terminal.wait_shown(harm);
+        terminal.wait_shown(warning);
         terminal.press(keys);
         terminal.wait_ended().code()
     }
 
-    /// Presses keys.
+    /// Types `keys`.
     ///
     /// # Panics
-    /// When nobody takes them.
+    /// Panics if the command's input is closed.
     pub fn press(&mut self, keys: &str) {
         let input = self.process.stdin.as_mut();
-        let pressed = input.map(|input| {
+        let result = input.map(|input| {
             input.write_all(keys.as_bytes())?;
             input.flush()
         });
-        assert!(matches!(pressed, Some(Ok(()))), "{pressed:?}");
+        assert!(matches!(result, Some(Ok(()))), "{result:?}");
     }
 
-    /// All that was sent to the terminal.
+    /// Returns all output so far, including escape sequences.
     pub fn sent(&self) -> Vec<u8> {
         fs::read(&self.output).unwrap_or_default()
     }
 
-    /// All lines that the command has printed, without colours.
+    /// Returns all printed lines, without colour codes.
     pub fn lines(&self) -> Vec<String> {
-        let sent = String::from_utf8_lossy(&self.sent()).into_owned();
-        // `script` has a line of its own at each end.
-        let lines = sent.lines().filter(|line| !line.starts_with("Script "));
+        let output = String::from_utf8_lossy(&self.sent()).into_owned();
+        // `script` adds a header and a footer line.
+        let lines = output.lines().filter(|line| !line.starts_with("Script "));
         let plain = lines.map(|line| {
             let mut parts = line.split("\u{1b}[");
             let first = parts.next().unwrap_or_default().to_owned();
@@ -123,7 +122,7 @@ impl Terminal {
         plain.map(|line| line.trim_end().to_owned()).collect()
     }
 
-    /// What is on the terminal now, as a terminal shows what was printed.
+    /// Returns the current screen contents, as rendered by a terminal emulator.
     pub fn shown(&self) -> String {
         let [rows, columns] =
             [ROWS, self.columns].map(|size| NonZero::new(size).unwrap_or(NonZero::<u16>::MIN));
@@ -132,19 +131,19 @@ impl Terminal {
         terminal.screen().contents()
     }
 
-    /// Waits until `words` are on the terminal.
+    /// Waits until `text` is on the screen.
     #[track_caller]
-    pub fn wait_shown(&self, words: &str) {
+    pub fn wait_shown(&self, text: &str) {
         wait_for("the text appears on the screen", PATIENCE, || {
-            let shown = self.shown();
-            match shown.contains(words) {
+            let screen = self.shown();
+            match screen.contains(text) {
                 true => Ok(()),
-                false => Err(format!("{words:?} is not on\n{shown}")),
+                false => Err(format!("{text:?} is not on\n{screen}")),
             }
         });
     }
 
-    /// Waits until the command ends.
+    /// Waits for the command to exit.
     #[track_caller]
     pub fn wait_ended(&mut self) -> ExitStatus {
         let process = &mut self.process;

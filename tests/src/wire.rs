@@ -1,4 +1,4 @@
-//! What goes over the wires of a namespace, as somebody sees it who listens there.
+//! Captures the packets in a test's namespace, to check what is visible on the network.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,12 +10,12 @@ use rustix::net::{AddressFamily, Protocol, RecvFlags, SocketFlags, SocketType};
 
 use crate::namespace::Namespace;
 
-/// `ETH_P_ALL` in the order of the network (packet(7)).
+/// `ETH_P_ALL` in network byte order (packet(7)).
 const EVERYTHING: u32 = 0x0003_u16.to_be() as u32;
-/// Longer than what the kernel puts together on a virtual wire.
+/// A size that exceeds the largest segment that the kernel coalesces on a virtual link.
 const LONGEST: usize = 1 << 17;
 
-/// Listens until it is dropped, and keeps all that it hears.
+/// A packet capture, which keeps all packets in memory and stops on drop.
 #[derive(Debug)]
 pub struct Wire {
     heard: Arc<Mutex<Vec<Vec<u8>>>>,
@@ -24,7 +24,7 @@ pub struct Wire {
 }
 
 impl Wire {
-    /// Listens to all interfaces of `namespace` from now on.
+    /// Starts capturing on all interfaces of `namespace`.
     pub fn tap(namespace: &Namespace) -> Self {
         let socket = namespace.run(|| {
             let protocol = Protocol::from_raw(EVERYTHING.try_into().expect("protocol number should be non-zero"));
@@ -36,14 +36,14 @@ impl Wire {
                 Some(protocol),
             );
             let socket = socket.expect("root should be able to open a packet socket");
-            let limit = Some(Duration::from_millis(100));
-            set_socket_timeout(&socket, Timeout::Recv, limit).expect("socket timeout should be settable");
+            let timeout = Some(Duration::from_millis(100));
+            set_socket_timeout(&socket, Timeout::Recv, timeout).expect("socket timeout should be settable");
             socket
         });
-        let (heard, is_over) = (Arc::default(), Arc::new(AtomicBool::new(false)));
+        let (captured, stop_flag) = (Arc::default(), Arc::new(AtomicBool::new(false)));
         let (packets, stop): (Arc<Mutex<Vec<Vec<u8>>>>, _) =
-            (Arc::clone(&heard), Arc::clone(&is_over));
-        let listener = std::thread::spawn(move || {
+            (Arc::clone(&captured), Arc::clone(&stop_flag));
+        let thread = std::thread::spawn(move || {
             let mut buffer = vec![0; LONGEST];
             while !stop.load(Ordering::Relaxed) {
                 if let Ok((length, _)) =
@@ -55,28 +55,28 @@ impl Wire {
             }
         });
         Self {
-            heard,
-            is_over,
-            listener: Some(listener),
+            heard: captured,
+            is_over: stop_flag,
+            listener: Some(thread),
         }
     }
 
-    /// Whether `mark` was in a packet so far.
-    pub fn has(&self, mark: &str) -> bool {
-        let heard = self.heard.lock().unwrap_or_else(PoisonError::into_inner);
-        let has = |packet: &Vec<u8>| {
-            let mut windows = packet.windows(mark.len());
-            windows.any(|window| window == mark.as_bytes())
+    /// Returns whether any packet captured so far contains `needle`.
+    pub fn has(&self, needle: &str) -> bool {
+        let packets = self.heard.lock().unwrap_or_else(PoisonError::into_inner);
+        let contains_needle = |packet: &Vec<u8>| {
+            let mut windows = packet.windows(needle.len());
+            windows.any(|window| window == needle.as_bytes())
         };
-        heard.iter().any(has)
+        packets.iter().any(contains_needle)
     }
 }
 
 impl Drop for Wire {
     fn drop(&mut self) {
         self.is_over.store(true, Ordering::Relaxed);
-        if let Some(listener) = self.listener.take() {
-            let _ = listener.join();
+        if let Some(thread) = self.listener.take() {
+            let _ = thread.join();
         }
     }
 }

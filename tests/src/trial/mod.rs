@@ -1,8 +1,8 @@
-//! A fleet under load and under writes, to which faults happen; and what has to hold after each.
+//! Injects faults into a fleet under load, and checks that the fleet recovers.
 //!
-//! While a fault lasts, requests go to each HAProxy at a steady rate and a writer applies one spec after the other. When
-//! it is over, the fleet has to settle: a write is taken, all nodes serve it, and all agree on one leader. Then the
-//! [`Verdict`] says what the fault cost and whether that was more than it may.
+//! During a fault, each HAProxy receives requests at a constant rate, and a writer applies specs back to back.
+//! Afterwards the fleet must settle: it accepts a write, all nodes serve that write, and all agree on one leader. The
+//! [`FaultReport`] lists the impact of the fault and any violated guarantees.
 
 mod verdict;
 mod writes;
@@ -23,12 +23,12 @@ use crate::spec::MARKER;
 pub use verdict::Verdict;
 use writes::{Write, Writes};
 
-/// Requests a second to each HAProxy.
+/// Requests per second to each HAProxy.
 const RATE: u32 = 30;
-/// How long a write that was taken may take to be served everywhere before another is tried.
+/// The time allowed for an acknowledged write to be served by all nodes, before another write is attempted.
 const SERVED: Duration = Duration::from_secs(20);
 
-/// A fleet that goes through faults.
+/// A fleet and the log of the writes made to it while faults are injected.
 #[derive(Debug)]
 pub struct Trial {
     fleet: Fleet,
@@ -36,61 +36,60 @@ pub struct Trial {
 }
 
 impl Trial {
-    /// Of three nodes that can break in every way, which serve a first spec.
+    /// Starts a three-node fleet with breakable machines that serves an initial spec.
     pub fn begin() -> Self {
         Self::of(Fleet::builder().breakable_machines().start())
     }
 
-    /// Of `fleet`.
+    /// Applies an initial spec to `fleet` and waits until it has settled.
     pub fn of(fleet: Fleet) -> Self {
-        let trial = Self {
+        let runner = Self {
             fleet,
             writes: Writes::default(),
         };
-        if let Err(reason) = trial.settle() {
+        if let Err(reason) = runner.settle() {
             panic!("the fleet did not serve its initial spec: {reason}");
         }
-        trial
+        runner
     }
 
-    /// The fleet.
     pub fn fleet(&self) -> &Fleet {
         &self.fleet
     }
 
-    /// Lets `fault` happen and pass, and says what came of it.
+    /// Injects `fault`, recovers from it, and reports the impact.
     pub fn suffer(&self, fault: &mut dyn Fault) -> Verdict {
-        let costs = fault.costs_traffic_of();
-        self.judge(&fault.to_string(), &costs, || {
+        let disrupted_nodes = fault.costs_traffic_of();
+        self.judge(&fault.to_string(), &disrupted_nodes, || {
             fault.begin(self);
             match fault.lasts() {
                 Lasts::Writes(count) => self.wait_written(count),
-                Lasts::For(time) => while_it_lasts(Instant::now(), time, || {}),
+                Lasts::For(duration) => while_it_lasts(Instant::now(), duration, || {}),
             }
             fault.end(self);
         })
     }
 
-    /// [`Trial::suffer`] of one fault after another.
+    /// Runs `faults` in sequence with [`Self::run_fault`].
     ///
     /// # Panics
-    /// When one costs more than it may.
+    /// Panics if a fault violates a guarantee.
     #[track_caller]
     pub fn bear(&self, faults: impl IntoIterator<Item = Box<dyn Fault>>) {
         for mut fault in faults {
-            let verdict = self.suffer(&mut *fault);
-            eprintln!("{verdict}");
-            verdict.assert_kept();
+            let report = self.suffer(&mut *fault);
+            eprintln!("{report}");
+            report.assert_kept();
         }
     }
 
-    /// Has everything going on while `befalling` runs, and judges what happened to the fleet. Named `name`, it may cost the
-    /// traffic of the nodes `costs`.
+    /// Runs `scenario` under load and continuous writes, and reports its impact under `name`. Only `disrupted_nodes`
+    /// may lose requests.
     pub fn judge<'c>(
         &self,
         name: &str,
-        costs: impl IntoIterator<Item = &'c usize>,
-        befalling: impl FnOnce(),
+        disrupted_nodes: impl IntoIterator<Item = &'c usize>,
+        scenario: impl FnOnce(),
     ) -> Verdict {
         let loads: BTreeMap<_, _> = self
             .fleet
@@ -99,7 +98,7 @@ impl Trial {
             .map(|number| (number, self.load(number)))
             .collect();
         let before = self.writes.counted();
-        self.while_writing(befalling);
+        self.while_writing(scenario);
         let settled = self.settle();
         let traffic = loads
             .into_iter()
@@ -109,24 +108,24 @@ impl Trial {
             fault: name.to_owned(),
             settled,
             traffic,
-            costs_traffic_of: costs.into_iter().copied().collect(),
+            costs_traffic_of: disrupted_nodes.into_iter().copied().collect(),
             writes: self.writes.counted() - before,
             lost: self.lost_writes(),
             remains: self.remains(),
         }
     }
 
-    /// Applies one spec more through the nodes `numbers` as soon as they take it, and returns its revision.
+    /// Applies a new spec through the nodes `numbers`, retrying until it is accepted, and returns its revision.
     ///
     /// # Panics
-    /// When they do not.
+    /// Panics on timeout.
     pub fn write_when_taken(&self, numbers: &[usize], arguments: &[&str]) -> String {
-        let begun = Instant::now();
+        let start = Instant::now();
         loop {
             match self.writes.attempt(&self.fleet, numbers, arguments) {
                 Ok(write) => return write.revision,
-                Err(finished) if begun.elapsed() > PATIENCE => {
-                    panic!("no write was accepted: {finished}")
+                Err(output) if start.elapsed() > PATIENCE => {
+                    panic!("no write was accepted: {output}")
                 }
                 Err(_) => pause(),
             }
@@ -141,53 +140,54 @@ impl Trial {
         Load::start(self.fleet.outside(), plan)
     }
 
-    fn while_writing(&self, befalling: impl FnOnce()) {
+    fn while_writing(&self, scenario: impl FnOnce()) {
         struct Stop<'a>(&'a AtomicBool);
         impl Drop for Stop<'_> {
             fn drop(&mut self) {
                 self.0.store(true, Ordering::Relaxed);
             }
         }
-        let is_over = AtomicBool::new(false);
+        let is_stopped = AtomicBool::new(false);
         thread::scope(|scope| {
             scope.spawn(|| {
-                while !is_over.load(Ordering::Relaxed) {
+                while !is_stopped.load(Ordering::Relaxed) {
                     let _ = self.writes.attempt(&self.fleet, &self.fleet.numbers(), &[]);
                     pause();
                 }
             });
-            // Also when a fault panics.
-            let _stop = Stop(&is_over);
-            befalling();
+            // Stop the writer even if the scenario panics.
+            let _stop = Stop(&is_stopped);
+            scenario();
         });
     }
 
     fn wait_written(&self, count: usize) {
-        let wanted = self.writes.counted().acknowledged + count;
+        let target = self.writes.counted().acknowledged + count;
         wait_until("the fleet keeps accepting writes", PATIENCE, || {
-            self.writes.counted().acknowledged >= wanted
+            self.writes.counted().acknowledged >= target
         });
     }
 
-    /// Waits until a write is taken, every node serves it, and all agree on one leader; returns how long that took.
+    /// Waits until a write is accepted, every node serves it, and all agree on one leader. Returns the time that this
+    /// took.
     fn settle(&self) -> Result<Duration, String> {
-        let begun = Instant::now();
+        let start = Instant::now();
         let mut reason = String::new();
-        while begun.elapsed() < PATIENCE {
+        while start.elapsed() < PATIENCE {
             let write = match self.writes.attempt(&self.fleet, &self.fleet.numbers(), &[]) {
                 Ok(write) => write,
-                Err(finished) => {
-                    reason = finished.to_string();
+                Err(output) => {
+                    reason = output.to_string();
                     pause();
                     continue;
                 }
             };
-            // Another may overtake it that was under way when the fault ended.
-            let written = Instant::now();
-            while written.elapsed() < SERVED {
+            // A write that was in flight when the fault ended may supersede this one.
+            let written_at = Instant::now();
+            while written_at.elapsed() < SERVED {
                 match self.disagreement(&write) {
-                    None => return Ok(begun.elapsed()),
-                    Some(other) => reason = other,
+                    None => return Ok(start.elapsed()),
+                    Some(disagreement) => reason = disagreement,
                 }
                 pause();
             }
@@ -195,16 +195,16 @@ impl Trial {
         Err(reason)
     }
 
-    /// What is still in the way of all nodes serving `write` and agreeing on everything.
+    /// Returns the reason why the fleet has not yet converged on `write` and a leader, if any.
     fn disagreement(&self, write: &Write) -> Option<String> {
         for number in self.fleet.numbers() {
-            let answer = self.fleet.ask(number);
-            let marker = answer
+            let response = self.fleet.ask(number);
+            let marker = response
                 .as_ref()
                 .ok()
-                .and_then(|answer| answer.header(MARKER));
+                .and_then(|response| response.header(MARKER));
             if marker != Some(&write.marker) {
-                return Some(format!("node {number}: got {answer:?}; expected marker {}", write.marker));
+                return Some(format!("node {number}: got {response:?}; expected marker {}", write.marker));
             }
         }
         let mut leaders = Vec::new();
@@ -225,19 +225,19 @@ impl Trial {
     fn is_settled(&self, number: usize, status: &v1::FleetStatus, revision: &str) -> bool {
         let is_live = |node: &&v1::NodeStatus| node.liveness() == Liveness::Live;
         let live = status.nodes.iter().filter(is_live).count();
-        let own = status
+        let local_node = status
             .nodes
             .iter()
             .find(|node| node.id == self.fleet.node(number).id());
-        let apply = own.and_then(|node| node.apply.clone()).unwrap_or_default();
+        let apply = local_node.and_then(|node| node.apply.clone()).unwrap_or_default();
         live == self.fleet.numbers().len()
             && apply.state() == State::Applied
             && apply.revision == revision
     }
 
-    /// Acknowledged writes that some node has neither in its history nor among its conflicts.
+    /// Returns the acknowledged writes that are missing from both the history and the conflicts of some node.
     fn lost_writes(&self) -> Vec<String> {
-        let begun = Instant::now();
+        let start = Instant::now();
         loop {
             let lost: Vec<_> = self
                 .fleet
@@ -245,25 +245,25 @@ impl Trial {
                 .into_iter()
                 .flat_map(|number| self.writes.missing_at(&self.fleet, number))
                 .collect();
-            if lost.is_empty() || begun.elapsed() > PATIENCE {
+            if lost.is_empty() || start.elapsed() > PATIENCE {
                 return lost;
             }
             pause();
         }
     }
 
-    /// What should not be there any more: rules of a firewall, and signs of a panic.
+    /// Lists the firewall rules that still block traffic, and any panics in the logs.
     fn remains(&self) -> Vec<String> {
-        let of_node = |number: usize| {
+        let node_leftovers = |number: usize| {
             let node = self.fleet.node(number);
-            let mut remains = verdict::rules(node.namespace());
+            let mut leftovers = verdict::rules(node.namespace());
             if node.log_tail(usize::MAX).contains("panicked at") {
-                remains.push("a panic in the log".to_owned());
+                leftovers.push("a panic in the log".to_owned());
             }
-            remains
+            leftovers
                 .into_iter()
-                .map(move |what| format!("node {number}: {what}"))
+                .map(move |leftover| format!("node {number}: {leftover}"))
         };
-        self.fleet.numbers().into_iter().flat_map(of_node).collect()
+        self.fleet.numbers().into_iter().flat_map(node_leftovers).collect()
     }
 }

@@ -1,4 +1,4 @@
-//! What a fault cost, and what of that it may not cost.
+//! The impact of a fault, and the guarantees that it must not violate.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -9,52 +9,53 @@ use super::writes::Counted;
 use crate::load::Outcome;
 use crate::namespace::Namespace;
 
-/// What came of a fault.
+/// The observations made during and after one fault.
 #[derive(Debug, Clone)]
 pub struct Verdict {
-    /// Which fault it was.
+    /// The description of the fault.
     pub fault: String,
-    /// How long after its end all agreed and served a new write, or why they did not.
+    /// The time from the end of the fault until the fleet settled, or the reason why it did not.
     pub settled: Result<Duration, String>,
-    /// What became of the requests to each node's HAProxy.
+    /// The request statistics, by node number.
     pub traffic: BTreeMap<usize, Outcome>,
-    /// The nodes whose traffic it may cost.
+    /// The nodes that are allowed to lose requests.
     pub costs_traffic_of: BTreeSet<usize>,
-    /// How many writes there were.
     pub writes: Counted,
-    /// Acknowledged writes that are nowhere.
+    /// Acknowledged writes that are missing on some node.
     pub lost: Vec<String>,
-    /// What was left behind.
+    /// Firewall rules that still block traffic, and panics in the logs.
     pub remains: Vec<String>,
 }
 
 impl Verdict {
-    /// What it cost that it may not.
+    /// Describes each violated guarantee.
     pub fn violations(&self) -> Vec<String> {
         let unsettled = self.settled.as_ref().err();
         let unsettled = unsettled.map(|reason| format!("the fleet did not settle: {reason}"));
-        let may_not = |number: &&usize| !self.costs_traffic_of.contains(number);
+        let must_not_fail = |number: &&usize| !self.costs_traffic_of.contains(number);
         let traffic = self
             .traffic
             .keys()
-            .filter(may_not)
+            .filter(must_not_fail)
             .filter(|number| self.traffic[number].failed() > 0)
             .map(|number| format!("requests to node {number}: {}", self.traffic[number]));
         let lost = self.lost.iter().map(|lost| format!("lost write: {lost}"));
-        let remains = self
+        let leftovers = self
             .remains
             .iter()
-            .map(|what| format!("left behind: {what}"));
+            .map(|leftover| format!("left behind: {leftover}"));
         unsettled
             .into_iter()
             .chain(traffic)
             .chain(lost)
-            .chain(remains)
+            .chain(leftovers)
             .collect()
     }
 
+    /// Checks that no guarantee was violated.
+    ///
     /// # Panics
-    /// When there is a violation.
+    /// Panics with the list of violations.
     #[track_caller]
     pub fn assert_kept(&self) {
         let violations = self.violations();
@@ -65,35 +66,35 @@ impl Verdict {
 impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.settled {
-            Ok(took) => write!(f, "{}: settled in {:.1} s", self.fault, took.as_secs_f64())?,
+            Ok(elapsed) => write!(f, "{}: settled in {:.1} s", self.fault, elapsed.as_secs_f64())?,
             Err(_) => write!(f, "{}: NOT SETTLED", self.fault)?,
         }
         let Counted {
             acknowledged,
-            refused,
+            refused: rejected,
         } = self.writes;
-        let asked: u64 = self.traffic.values().map(|outcome| outcome.sent).sum();
+        let sent: u64 = self.traffic.values().map(|stats| stats.sent).sum();
         let failed: u64 = self.traffic.values().map(Outcome::failed).sum();
         write!(
             f,
-            "; {acknowledged} writes acknowledged, {refused} rejected; {asked} requests, {failed} lost"
+            "; {acknowledged} writes acknowledged, {rejected} rejected; {sent} requests, {failed} lost"
         )
     }
 }
 
-/// The rules of a firewall in `namespace` that stop traffic.
+/// Returns the firewall rules in `namespace` that block traffic.
 pub(super) fn rules(namespace: &Namespace) -> Vec<String> {
     let mut nft = Command::new("nft");
     nft.args(["list", "ruleset"]);
     let mut iptables = Command::new("iptables-save");
-    let texts = [namespace.output(&mut nft), namespace.output(&mut iptables)];
-    let stops = |line: &&str| {
-        let mut words = line.split_whitespace();
-        words.any(|word| ["drop", "reject", "queue", "DROP", "REJECT", "NFQUEUE"].contains(&word))
+    let rulesets = [namespace.output(&mut nft), namespace.output(&mut iptables)];
+    let blocks_traffic = |line: &&str| {
+        let mut tokens = line.split_whitespace();
+        tokens.any(|token| ["drop", "reject", "queue", "DROP", "REJECT", "NFQUEUE"].contains(&token))
     };
-    texts
+    rulesets
         .iter()
-        .flat_map(|text| text.lines().filter(stops))
+        .flat_map(|ruleset| ruleset.lines().filter(blocks_traffic))
         .map(|line| line.trim().to_owned())
         .collect()
 }

@@ -1,4 +1,4 @@
-//! The writes of a trial, and which of them were acknowledged.
+//! Applies specs during faults, and tracks which writes were acknowledged.
 
 use std::collections::HashSet;
 use std::ops::Sub;
@@ -9,23 +9,21 @@ use hafleet_api::v1;
 use crate::client::Finished;
 use crate::fleet::Fleet;
 
-/// So many acknowledged writes are looked for in histories: fewer than agents keep.
+/// The number of recent writes that are looked up in histories. Agents retain more than this.
 const LOOKED_FOR: usize = 500;
 
-/// An acknowledged write.
 #[derive(Debug, Clone)]
 pub(super) struct Write {
     pub(super) revision: String,
-    /// What answers are marked with that it serves.
+    /// The marker header of responses served with this spec.
     pub(super) marker: String,
 }
 
-/// How many writes there were.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counted {
-    /// Those that were acknowledged: the command succeeded.
+    /// Writes whose command succeeded.
     pub acknowledged: usize,
-    /// Those that were not.
+    /// Writes whose command failed.
     pub refused: usize,
 }
 
@@ -40,7 +38,7 @@ impl Sub for Counted {
     }
 }
 
-/// All writes of a trial.
+/// The log of all writes made by a runner.
 #[derive(Debug, Default)]
 pub(super) struct Writes {
     record: Mutex<Record>,
@@ -55,14 +53,14 @@ struct Record {
 
 impl Writes {
     pub(super) fn counted(&self) -> Counted {
-        let record = self.record();
+        let state = self.record();
         Counted {
-            acknowledged: record.acknowledged.len(),
-            refused: record.refused,
+            acknowledged: state.acknowledged.len(),
+            refused: state.refused,
         }
     }
 
-    /// Applies one spec more through the first of the nodes `numbers` that answers; each time another is asked first.
+    /// Applies a new spec through the first of the nodes `numbers` that responds. The order rotates with each attempt.
     pub(super) fn attempt(
         &self,
         fleet: &Fleet,
@@ -70,46 +68,46 @@ impl Writes {
         arguments: &[&str],
     ) -> Result<Write, Box<Finished>> {
         let number = {
-            let mut record = self.record();
-            record.begun += 1;
-            record.begun
+            let mut state = self.record();
+            state.begun += 1;
+            state.begun
         };
-        let mut turned = numbers.to_vec();
-        turned.rotate_left(number % numbers.len());
+        let mut rotated = numbers.to_vec();
+        rotated.rotate_left(number % numbers.len());
         let marker = format!("w{number}");
-        let client = fleet.client_as("ada", &turned);
+        let client = fleet.client_as("ada", &rotated);
         let arguments = [&["--timeout", "10s"], arguments].concat();
-        let finished = client.apply(&fleet.spec(&marker), &arguments);
-        let mut record = self.record();
-        if finished.code != Some(0) {
-            record.refused += 1;
-            return Err(Box::new(finished));
+        let output = client.apply(&fleet.spec(&marker), &arguments);
+        let mut state = self.record();
+        if output.code != Some(0) {
+            state.refused += 1;
+            return Err(Box::new(output));
         }
-        let response: v1::WriteSpecResponse = finished.json();
+        let response: v1::WriteSpecResponse = output.json();
         let info = response.revision.expect("write response should have a revision");
         let revision = info.revision;
         let write = Write { revision, marker };
-        record.acknowledged.push(write.clone());
+        state.acknowledged.push(write.clone());
         Ok(write)
     }
 
-    /// The acknowledged writes that node `number` has neither in its history nor among its conflicts.
+    /// Returns the acknowledged writes that are in neither the history nor the conflicts of node `number`.
     pub(super) fn missing_at(&self, fleet: &Fleet, number: usize) -> Vec<String> {
         let client = fleet.client_of(number);
-        let finished = client.run(&["spec", "history", "--limit", "1000", "--output", "json"]);
-        if finished.code != Some(0) {
-            return vec![finished.to_string()];
+        let output = client.run(&["spec", "history", "--limit", "1000", "--output", "json"]);
+        if output.code != Some(0) {
+            return vec![output.to_string()];
         }
-        let history: v1::ListSpecHistoryResponse = finished.json();
-        let known: HashSet<_> = history
+        let history: v1::ListSpecHistoryResponse = output.json();
+        let revisions: HashSet<_> = history
             .revisions
             .iter()
             .chain(&history.conflicts)
             .map(|info| info.revision.as_str())
             .collect();
-        let record = self.record();
-        let looked_for = record.acknowledged.iter().rev().take(LOOKED_FOR);
-        let missing = looked_for.filter(|write| !known.contains(write.revision.as_str()));
+        let state = self.record();
+        let recent = state.acknowledged.iter().rev().take(LOOKED_FOR);
+        let missing = recent.filter(|write| !revisions.contains(write.revision.as_str()));
         missing
             .map(|write| format!("node {number} is missing revision {}", write.revision))
             .collect()

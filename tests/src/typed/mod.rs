@@ -1,6 +1,6 @@
-//! A reader of the manual who types what a page says, on machines with a fleet.
+//! Tests a page of the manual by typing its commands into shells on real machines.
 //!
-//! CONTRIBUTING.md has the rules by which a page says what is typed where.
+//! CONTRIBUTING.md describes how a page specifies which commands run on which host.
 
 mod page;
 mod shell;
@@ -17,11 +17,11 @@ use crate::machine::repository;
 use page::{Act, Step, is_like, steps};
 use shell::{HERE, Reply, Shell};
 
-/// How long a fleet may take to be well.
+/// The time allowed for the fleet to report the expected status.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Its machines.
+/// The host names of the initial fleet.
 pub const FLEET: [&str; 3] = ["lb1", "lb2", "lb3"];
-/// The reader's spec before the page is read.
+/// The spec that is applied before the page is executed.
 const SPEC: &str = "\
 version: 1
 frontends:
@@ -35,20 +35,19 @@ backends:
       - {name: site1, address: 10.0.1.11, port: 8080}
 ";
 
-/// Somebody at the terminals of some machines, with a page.
+/// Executes the steps of one page, with a root shell on each machine.
 #[derive(Debug)]
 pub struct Reader {
     page: String,
     steps: VecDeque<Step>,
     typed: usize,
-    /// What the last command of the page has said, but for the lines that were compared.
+    /// The output lines of the page's last command that follow the last matched line.
     answer: VecDeque<String>,
-    /// The last that was printed.
+    /// The most recently printed join token.
     token: String,
     hosts: BTreeMap<String, Host>,
     servers: Vec<Backend>,
     environment: BTreeMap<String, String>,
-    /// Where the machines are.
     pub site: Site,
 }
 
@@ -59,7 +58,8 @@ struct Host {
 }
 
 impl Reader {
-    /// One of `docs/src/<page>`, without machines. The agents of those that come have `environment`.
+    /// Creates a runner for `docs/src/<page>` with no machines. Agents on machines that are added later get
+    /// `environment`.
     pub fn of(page: &str, site: Site, environment: BTreeMap<String, String>) -> Self {
         let path = format!("docs/src/{page}");
         let text = fs::read_to_string(repository().join(&path));
@@ -77,12 +77,13 @@ impl Reader {
         }
     }
 
-    /// One with a fleet of lb1, lb2 and lb3, set up as "Getting started" says. None where no systemd can be booted here.
+    /// Creates a runner with a fleet of lb1, lb2 and lb3, set up as in "Getting started". Returns `None` if this host
+    /// cannot boot systemd.
     pub fn with_fleet(page: &str) -> Option<Self> {
         Self::of(page, Site::of_manual(), BTreeMap::new()).set_up()
     }
 
-    /// The same with this reader's site and machines.
+    /// Sets up the fleet of [`Self::with_fleet`] on this runner's site, reusing existing machines.
     pub fn set_up(mut self) -> Option<Self> {
         self.serve("10.0.1.11:8080", "site1");
         for name in FLEET {
@@ -101,28 +102,29 @@ impl Reader {
         Some(self)
     }
 
-    /// One whose `load_balancers` served before, and were taken over. None where no systemd can be booted here.
+    /// Creates a runner whose `load_balancers` already ran HAProxy and have been adopted. Returns `None` if this host
+    /// cannot boot systemd.
     pub fn with_adopted(page: &str, load_balancers: &[&str]) -> Option<Self> {
-        let mut reader = Self::of(page, Site::of_manual(), BTreeMap::new());
-        let serving = Site::serving();
-        let files = [("haproxy/haproxy.cfg", serving.as_str())];
+        let mut runner = Self::of(page, Site::of_manual(), BTreeMap::new());
+        let config = Site::serving();
+        let files = [("haproxy/haproxy.cfg", config.as_str())];
         for name in load_balancers {
-            let (site, number) = (&reader.site, number(name));
+            let (site, number) = (&runner.site, number(name));
             let machine = site.packaged_machine(number, Way::Debian, &files)?;
-            reader.sit_down(machine);
-            match reader.token.is_empty() {
-                true => reader.types(name, "hafleet init --fleet shop"),
-                false => reader.types(name, "hafleet init --join lb1"),
+            runner.sit_down(machine);
+            match runner.token.is_empty() {
+                true => runner.types(name, "hafleet init --fleet shop"),
+                false => runner.types(name, "hafleet init --join lb1"),
             };
-            reader.types(name, "hafleet adopt --yes");
-            reader.types("lb1", "hafleet node token");
+            runner.types(name, "hafleet adopt --yes");
+            runner.types("lb1", "hafleet node token");
         }
-        reader.types("lb1", "hafleet adopt --merge --yes");
-        reader.wait_well();
-        Some(reader)
+        runner.types("lb1", "hafleet adopt --merge --yes");
+        runner.wait_well();
+        Some(runner)
     }
 
-    /// Puts up the machine `name`, which has hafleet's package and nothing of a fleet.
+    /// Boots the machine `name`, which has the hafleet package but belongs to no fleet.
     pub fn add(&mut self, name: &str) -> Option<()> {
         let machine = self.site.new_machine(number(name), &self.environment)?;
         self.sit_down(machine);
@@ -134,13 +136,12 @@ impl Reader {
         self.hosts.insert(name, Host { shell, machine });
     }
 
-    /// Loses the machine `name` with all that was on it. Another one has its place when the page comes to it.
+    /// Destroys the machine `name` and its data. A fresh machine replaces it when the page next uses that name.
     pub fn lose(&mut self, name: &str) {
-        let lost = self.hosts.remove(name);
-        assert!(lost.is_some(), "no machine is named {name}");
+        let removed = self.hosts.remove(name);
+        assert!(removed.is_some(), "no machine is named {name}");
     }
 
-    /// The machine `name`.
     pub fn machine(&self, name: &str) -> &Existing {
         let host = self.hosts.get(name);
         &host
@@ -148,33 +149,34 @@ impl Reader {
             .machine
     }
 
-    /// Starts a server outside, at an address such as the page has, that answers with its name.
+    /// Starts a backend server at `address` that responds with `name`.
     pub fn serve(&mut self, address: &str, name: &str) {
         let address = address.parse().expect("address should be IP:PORT");
         let server = Backend::start(&self.site.outside, address, name);
         self.servers.push(server);
     }
 
-    /// Does what the page says next, until the command that begins with `command` has ended; what that said.
+    /// Executes the page up to and including the next command that starts with `command`, and returns that command's
+    /// output.
     ///
     /// # Panics
-    /// When something does not work, or no such command follows.
+    /// Panics if a step fails or no such command follows.
     #[track_caller]
     pub fn follow_to(&mut self, command: &str) -> String {
-        while let Some(done) = self.next() {
-            if let Some((typed, said)) = done
-                && typed.starts_with(command)
+        while let Some(completed) = self.next() {
+            if let Some((executed, output)) = completed
+                && executed.starts_with(command)
             {
-                return said;
+                return output;
             }
         }
         panic!("{} has no further command that starts with `{command}`", self.page)
     }
 
-    /// Does what the rest of the page says.
+    /// Executes the rest of the page.
     ///
     /// # Panics
-    /// When something does not work, or the page has no commands at all.
+    /// Panics if a step fails or the page has no commands.
     #[track_caller]
     pub fn follow(&mut self) {
         while self.next().is_some() {}
@@ -182,78 +184,79 @@ impl Reader {
         eprintln!("{}: {} commands succeeded", self.page, self.typed);
     }
 
-    /// Does one thing that the page says. None at its end; else the command that has ended, and what it said.
+    /// Executes one step. Returns `None` at the end of the page, and otherwise the command and its output if the step
+    /// was a command.
     fn next(&mut self) -> Option<Option<(String, String)>> {
-        let Step { line, host, act } = self.steps.pop_front()?;
-        let place = format!("{}:{line}: on {host}", self.page);
+        let Step { line, host, act: action } = self.steps.pop_front()?;
+        let location = format!("{}:{line}: on {host}", self.page);
         if !self.hosts.contains_key(&host) {
             self.add(&host).expect("systemd should boot on another machine");
         }
-        match act {
+        match action {
             Act::Write(path, text) => self.write(&host, &path, &text),
             Act::Append(path, text) => {
-                let before = self.machine(&host).read(&path);
-                assert!(!before.is_empty(), "{place}: {path} is empty or missing");
-                self.write(&host, &path, &format!("{before}\n{text}"));
+                let existing = self.machine(&host).read(&path);
+                assert!(!existing.is_empty(), "{location}: {path} is empty or missing");
+                self.write(&host, &path, &format!("{existing}\n{text}"));
             }
             Act::See(expected) => {
-                let all = self.answer.clone();
-                let at = all.iter().position(|line| is_like(line, &expected));
-                let at = at.unwrap_or_else(|| {
-                    panic!("{place}: `{expected}` is missing from the output or out of order:\n{all:#?}")
+                let lines = self.answer.clone();
+                let index = lines.iter().position(|line| is_like(line, &expected));
+                let index = index.unwrap_or_else(|| {
+                    panic!("{location}: `{expected}` is missing from the output or out of order:\n{lines:#?}")
                 });
-                self.answer.drain(..=at);
+                self.answer.drain(..=index);
             }
             Act::Type(text) => {
                 let mut command = text.clone();
-                let mut reply = self.enter(&place, &host, &text);
+                let mut reply = self.enter(&location, &host, &text);
                 while let Reply::More = reply {
                     let next = self.steps.pop_front();
                     let Some(Act::Type(text)) = next.map(|step| step.act) else {
-                        panic!("{place}: `{command}` is incomplete");
+                        panic!("{location}: `{command}` is incomplete");
                     };
                     command = format!("{command}\n{text}");
-                    reply = self.enter(&place, &host, &text);
+                    reply = self.enter(&location, &host, &text);
                 }
-                let said = succeeded(&place, &command, reply);
-                self.answer = said
+                let output = succeeded(&location, &command, reply);
+                self.answer = output
                     .lines()
                     .map(|line| line.trim_end().to_owned())
                     .collect();
                 self.typed += 1;
-                return Some(Some((command, said)));
+                return Some(Some((command, output)));
             }
         }
         Some(None)
     }
 
-    /// Types a line of the test's own on `host`, and gives what it said.
+    /// Runs a command that is not on the page on `host`, and returns its output.
     ///
     /// # Panics
-    /// When it fails.
+    /// Panics if the command fails.
     #[track_caller]
     pub fn types(&mut self, host: &str, line: &str) -> String {
-        let place = format!("for {}: on {host}", self.page);
-        let reply = self.enter(&place, host, line);
-        succeeded(&place, line, reply)
+        let location = format!("for {}: on {host}", self.page);
+        let reply = self.enter(&location, host, line);
+        succeeded(&location, line, reply)
     }
 
-    fn enter(&mut self, place: &str, host: &str, line: &str) -> Reply {
-        let what = format!("{place}: `{line}`");
-        let found = self.hosts.get_mut(host);
-        let shell = &mut found
-            .unwrap_or_else(|| panic!("{what}: no such machine"))
+    fn enter(&mut self, location: &str, host: &str, line: &str) -> Reply {
+        let description = format!("{location}: `{line}`");
+        let entry = self.hosts.get_mut(host);
+        let shell = &mut entry
+            .unwrap_or_else(|| panic!("{description}: no such machine"))
             .shell;
         let token = &self.token;
-        let reply = shell.enter(&what, line, |said| {
-            if said.ends_with("[y/N] ") {
+        let reply = shell.enter(&description, line, |output| {
+            if output.ends_with("[y/N] ") {
                 return Some("y".to_owned());
             }
-            let asks = said.ends_with(": ") && said.contains("The token that");
-            asks.then(|| token.clone())
+            let is_token_prompt = output.ends_with(": ") && output.contains("The token that");
+            is_token_prompt.then(|| token.clone())
         });
-        if let Reply::Ended(_, said) = &reply
-            && let Some(token) = said.lines().find(|line| line.starts_with("hafleet-join-"))
+        if let Reply::Ended(_, output) = &reply
+            && let Some(token) = output.lines().find(|line| line.starts_with("hafleet-join-"))
         {
             token.trim().clone_into(&mut self.token);
         }
@@ -263,32 +266,32 @@ impl Reader {
     fn write(&self, host: &str, path: &str, text: &str) {
         let path = PathBuf::from(HERE).join(path);
         let machine = self.machine(host);
-        let there = machine
+        let host_path = machine
             .systemd
             .file(path.to_str().expect("path should be UTF-8"));
-        // A file that is there keeps its owner and its rights.
-        match there.exists() {
-            true => fs::write(&there, text).expect("file should be writable"),
+        // Overwriting in place preserves the file's owner and permissions.
+        match host_path.exists() {
+            true => fs::write(&host_path, text).expect("file should be writable"),
             false => machine
                 .systemd
                 .write(path.to_str().expect("path should be UTF-8"), text),
         }
     }
 
-    /// Waits until `hafleet status` on lb1 has nothing to complain of.
+    /// Waits until `hafleet status` on lb1 reports no problems.
     #[track_caller]
     pub fn wait_well(&self) {
         self.wait_status("lb1", "all is well");
     }
 
-    /// Waits until `hafleet status` on `host` says `words`.
+    /// Waits until the output of `hafleet status` on `host` contains `fragment`.
     #[track_caller]
-    pub fn wait_status(&self, host: &str, words: &str) {
-        wait_for(words, PATIENCE, || {
+    pub fn wait_status(&self, host: &str, fragment: &str) {
+        wait_for(fragment, PATIENCE, || {
             let status = self
                 .machine(host)
                 .run("env", &["HOME=/root", "hafleet", "status"]);
-            match status.text.contains(words) {
+            match status.text.contains(fragment) {
                 true => Ok(()),
                 false => Err(status.text),
             }
@@ -297,11 +300,11 @@ impl Reader {
 }
 
 #[track_caller]
-fn succeeded(place: &str, command: &str, reply: Reply) -> String {
+fn succeeded(location: &str, command: &str, reply: Reply) -> String {
     match reply {
-        Reply::Ended(0, said) => said,
-        Reply::Ended(code, said) => panic!("{place}: `{command}` exited with {code}:\n{said}"),
-        Reply::More => panic!("{place}: `{command}` is incomplete"),
+        Reply::Ended(0, output) => output,
+        Reply::Ended(code, output) => panic!("{location}: `{command}` exited with {code}:\n{output}"),
+        Reply::More => panic!("{location}: `{command}` is incomplete"),
     }
 }
 

@@ -1,44 +1,42 @@
-//! What a page has its reader do.
+//! Parses the code blocks of a Markdown page into steps.
 
-/// Where commands are typed if the page does not say.
+/// The host on which commands run unless the page names another.
 const USUAL: &str = "lb1";
-/// What stands for anything in a session's answers.
+/// The wildcard in expected output.
 const ELLIPSIS: char = '…';
 
-/// One thing that a reader does.
+/// An action on one host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Step {
-    /// Its line on the page.
+    /// The line number on the page.
     pub(super) line: usize,
-    /// The machine.
     pub(super) host: String,
-    /// What is done there.
     pub(super) act: Act,
 }
 
-/// What is done.
+/// An instruction from a code block. The tests below compare the `Debug` output of the variants.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Act {
-    /// A line is typed.
+    /// Types a line into the shell.
     Type(String),
-    /// The last command has answered with this line, in which `…` stands for anything.
+    /// Expects this line in the output of the last command. `…` matches any text.
     See(String),
-    /// A file is written.
+    /// Writes a file, given its path and content.
     Write(String, String),
-    /// A text is put at the end of a file.
+    /// Appends to a file, given its path and the text.
     Append(String, String),
 }
 
-/// What the first line of a block says of it.
+/// The directive in the first line of a code block.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Head {
-    /// The file that the block is, or is the end of.
+    /// The file that the block replaces or is appended to.
     path: Option<String>,
     appends: bool,
     hosts: Vec<String>,
 }
 
-/// All that a reader of `page` does, in its order.
+/// Returns the steps of `page` in order.
 pub(super) fn steps(page: &str) -> Vec<Step> {
     let mut lines = (1..).zip(page.lines());
     let mut steps = Vec::new();
@@ -57,49 +55,49 @@ pub(super) fn steps(page: &str) -> Vec<Step> {
 }
 
 fn steps_of(language: &str, block: &[(usize, &str)]) -> Vec<Step> {
-    let Some(((first, head), rest)) = block.split_first() else {
+    let Some(((first_line, header), rest)) = block.split_first() else {
         return Vec::new();
     };
     if language == "console" {
         return session(block);
     }
-    let head = Head::read(head);
-    let hosts = match head.as_ref().map(|head| head.hosts.clone()) {
+    let header = Head::read(header);
+    let hosts = match header.as_ref().map(|header| header.hosts.clone()) {
         Some(hosts) if !hosts.is_empty() => hosts,
         _ => vec![USUAL.to_owned()],
     };
-    let path = head.as_ref().and_then(|head| head.path.clone());
-    let step = |line: usize, host: &String, act: Act| Step {
+    let path = header.as_ref().and_then(|header| header.path.clone());
+    let step = |line: usize, host: &String, action: Act| Step {
         line,
         host: host.clone(),
-        act,
+        act: action,
     };
-    if let (Some(path), Some(head)) = (path, &head) {
+    if let (Some(path), Some(header)) = (path, &header) {
         let text: String = block.iter().flat_map(|(_, line)| [*line, "\n"]).collect();
-        let act = match head.appends {
+        let action = match header.appends {
             true => Act::Append(path, text),
             false => Act::Write(path, text),
         };
-        let steps = hosts.iter().map(|host| step(*first, host, act.clone()));
+        let steps = hosts.iter().map(|host| step(*first_line, host, action.clone()));
         return steps.collect();
     }
     if language != "sh" {
         return Vec::new();
     }
-    let typed = if head.is_some() { rest } else { block };
-    let all = hosts.iter().flat_map(|host| {
-        let lines = typed.iter();
+    let commands = if header.is_some() { rest } else { block };
+    let steps = hosts.iter().flat_map(|host| {
+        let lines = commands.iter();
         lines.map(move |(line, text)| step(*line, host, Act::Type((*text).to_owned())))
     });
-    all.collect()
+    steps.collect()
 }
 
-/// Lines behind a prompt such as `lb4# ` are typed; the others are answers.
+/// Parses a `console` block. Lines with a prompt such as `lb4# ` are commands, and the others are expected output.
 fn session(block: &[(usize, &str)]) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
     for (line, text) in block {
-        let typed = text.split_once("# ").filter(|(host, _)| is_name(host));
-        let (host, act) = match (typed, steps.last()) {
+        let command = text.split_once("# ").filter(|(host, _)| is_name(host));
+        let (host, action) = match (command, steps.last()) {
             (Some((host, text)), _) => (host.to_owned(), Act::Type(text.to_owned())),
             (None, Some(last)) => (last.host.clone(), Act::See((*text).to_owned())),
             (None, None) => continue,
@@ -107,43 +105,43 @@ fn session(block: &[(usize, &str)]) -> Vec<Step> {
         steps.push(Step {
             line: *line,
             host,
-            act,
+            act: action,
         });
     }
     steps
 }
 
 impl Head {
-    /// Reads `# PATH`, `# on HOSTS`, `# PATH, on HOSTS`, and the same with `at the end of PATH`.
+    /// Parses `# PATH`, `# on HOSTS` or `# PATH, on HOSTS`, where `PATH` may be preceded by `at the end of`.
     fn read(line: &str) -> Option<Self> {
-        let words = line.strip_prefix("# ")?;
-        let (place, hosts) = match words.strip_prefix("on ") {
+        let directive = line.strip_prefix("# ")?;
+        let (target, hosts) = match directive.strip_prefix("on ") {
             Some(hosts) => ("", hosts),
-            None => words.split_once(", on ").unwrap_or((words, "")),
+            None => directive.split_once(", on ").unwrap_or((directive, "")),
         };
         let hosts = hosts.split(" and ").flat_map(|hosts| hosts.split(", "));
         let hosts: Vec<_> = hosts
             .filter(|host| !host.is_empty())
             .map(str::to_owned)
             .collect();
-        let path = place.strip_prefix("at the end of ");
-        let head = Self {
+        let path = target.strip_prefix("at the end of ");
+        let header = Self {
             appends: path.is_some(),
-            path: (!place.is_empty()).then(|| path.unwrap_or(place).to_owned()),
+            path: (!target.is_empty()).then(|| path.unwrap_or(target).to_owned()),
             hosts,
         };
         let is_path = |path: &String| path.contains(['.', '/']) && !path.contains(' ');
-        let is_whole = head.path.iter().all(is_path) && head.hosts.iter().all(|host| is_name(host));
-        is_whole.then_some(head)
+        let is_valid = header.path.iter().all(is_path) && header.hosts.iter().all(|host| is_name(host));
+        is_valid.then_some(header)
     }
 }
 
 fn is_name(host: &str) -> bool {
-    let is_part = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
-    !host.is_empty() && host.chars().all(is_part)
+    let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+    !host.is_empty() && host.chars().all(is_allowed)
 }
 
-/// Whether `line` is what the page has as `expected`.
+/// Returns whether `line` matches `expected`, in which `…` is a wildcard.
 pub(super) fn is_like(line: &str, expected: &str) -> bool {
     let mut parts = expected.split(ELLIPSIS);
     let Some(mut rest) = line.strip_prefix(parts.next().unwrap_or_default()) else {
@@ -169,22 +167,22 @@ pub(super) fn is_like(line: &str, expected: &str) -> bool {
 mod tests {
     use super::*;
 
-    /// The steps in short: line, host, and what is done.
+    /// Summarizes each step as its line, host and action.
     fn read(page: &str) -> Vec<String> {
-        let short = |step: Step| format!("{} {} {:?}", step.line, step.host, step.act);
-        steps(page).into_iter().map(short).collect()
+        let format_step = |step: Step| format!("{} {} {:?}", step.line, step.host, step.act);
+        steps(page).into_iter().map(format_step).collect()
     }
 
     #[test]
-    fn commands_are_typed_where_the_first_line_says() {
+    fn block_header_selects_hosts() {
         let page = "Do:\n\n```sh\na \\\n  b   # why\n```\n\n```sh\n# on lb2 and lb3\nc\n```\n\n```text\nnot this\n```\n";
-        let all = [
+        let expected = [
             r#"4 lb1 Type("a \\")"#,
             r#"5 lb1 Type("  b   # why")"#,
             r#"10 lb2 Type("c")"#,
             r#"10 lb3 Type("c")"#,
         ];
-        assert_eq!(read(page), all);
+        assert_eq!(read(page), expected);
         assert_eq!(
             read("```sh\n# on the first\n```\n"),
             [r##"2 lb1 Type("# on the first")"##]
@@ -192,25 +190,25 @@ mod tests {
     }
 
     #[test]
-    fn files_are_written_or_added_to() {
+    fn file_blocks_write_or_append() {
         let page = "- so:\n\n  ```yaml\n  # shop.yaml\n  a:\n    b\n  ```\n\n```toml\n# at the end of /etc/a.toml, on lb1, lb2\nc\n```\n\n\
                     ```yaml\n# an example\nd\n```\n";
-        let all = [
+        let expected = [
             r##"4 lb1 Write("shop.yaml", "# shop.yaml\na:\n  b\n")"##,
             r##"10 lb1 Append("/etc/a.toml", "# at the end of /etc/a.toml, on lb1, lb2\nc\n")"##,
             r##"10 lb2 Append("/etc/a.toml", "# at the end of /etc/a.toml, on lb1, lb2\nc\n")"##,
         ];
-        assert_eq!(read(page), all);
+        assert_eq!(read(page), expected);
     }
 
     #[test]
-    fn a_session_has_prompts_and_answers() {
+    fn console_block_yields_commands_and_expected_output() {
         let page = "```console\nlb4# a\nb\n```\n\n```console\n$ c\n```\n";
         assert_eq!(read(page), [r#"2 lb4 Type("a")"#, r#"3 lb4 See("b")"#]);
     }
 
     #[test]
-    fn an_ellipsis_stands_for_anything() {
+    fn ellipsis_matches_any_text() {
         for expected in ["a b c", "a…", "…c", "a … c", "…b…", "a b c…"] {
             assert!(is_like("a b c", expected), "{expected}");
         }

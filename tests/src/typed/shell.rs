@@ -1,4 +1,4 @@
-//! A shell on a machine's terminal, as its administrator has it.
+//! An interactive root shell on a machine's pseudo-terminal.
 
 use std::io::{Read as _, Write as _};
 use std::process::{Child, Stdio};
@@ -9,30 +9,29 @@ use std::time::Duration;
 use crate::deadline::wait_for;
 use crate::existing::Existing;
 
-/// Where it begins, an empty directory.
+/// The shell's initial working directory, which starts out empty.
 pub(super) const HERE: &str = "/tmp/here";
-/// How long a command may take.
 const PATIENCE: Duration = Duration::from_secs(100);
-/// Around the exit status in the shell's prompt.
+/// The character on both sides of the exit status in the shell's prompt.
 const PROMPT: char = '\u{1e}';
-/// What the shell says when a command goes on in the next line.
+/// The prompt that the shell prints when a command continues on the next line.
 const MORE: char = '\u{1d}';
 
-/// A shell that waits for a line. It ends with its machine.
+/// A running shell, which exits with its machine at the latest.
 #[derive(Debug)]
 pub(super) struct Shell {
     process: Child,
     said: Arc<Mutex<Vec<u8>>>,
-    /// How much of that is of earlier lines.
+    /// The number of bytes of `output` that belong to earlier lines.
     known: usize,
 }
 
-/// What came of a line.
+/// The result of entering a line.
 #[derive(Debug)]
 pub(super) enum Reply {
     /// The command needs more lines.
     More,
-    /// The command ended with this status, and had said this.
+    /// The command exited with this status and output.
     Ended(i32, String),
 }
 
@@ -44,7 +43,7 @@ impl Drop for Shell {
 }
 
 impl Shell {
-    /// One of root on `machine`.
+    /// Starts a root shell on `machine`.
     pub(super) fn start(machine: &Existing) -> Self {
         let mut command = machine.systemd.command("script");
         let shell = "exec bash --noprofile --norc --noediting -i";
@@ -65,72 +64,74 @@ impl Shell {
             .stdout(Stdio::piped())
             .stderr(Stdio::null());
         let mut process = command.spawn().expect("nsenter should start");
-        let said = Arc::new(Mutex::new(Vec::new()));
-        let (mut output, heard) = (process.stdout.take(), Arc::clone(&said));
+        let output = Arc::new(Mutex::new(Vec::new()));
+        let (mut stdout, sink) = (process.stdout.take(), Arc::clone(&output));
         thread::spawn(move || {
             let mut buffer = [0; 4096];
-            while let Some(length) = output.as_mut().and_then(|it| it.read(&mut buffer).ok()) {
-                let read = buffer.get(..length).filter(|read| !read.is_empty());
-                let Some(read) = read else { return };
-                heard.lock().expect("mutex should not be poisoned").extend(read);
+            while let Some(length) = stdout.as_mut().and_then(|pipe| pipe.read(&mut buffer).ok()) {
+                let chunk = buffer.get(..length).filter(|chunk| !chunk.is_empty());
+                let Some(chunk) = chunk else { return };
+                sink.lock().expect("mutex should not be poisoned").extend(chunk);
             }
         });
         let mut shell = Self {
             process,
-            said,
+            said: output,
             known: 0,
         };
         shell.wait("the shell shows its prompt", |_| None);
-        let begin = format!("stty -echo columns 250; mkdir -p {HERE} && cd {HERE}");
-        shell.enter("the shell enters its working directory", &begin, |_| None);
+        let setup = format!("stty -echo columns 250; mkdir -p {HERE} && cd {HERE}");
+        shell.enter("the shell enters its working directory", &setup, |_| None);
         shell
     }
 
-    /// Types `line` and waits until the shell is ready for another. `answer` has what is typed when a command asks something, by what it
-    /// has said so far; `what` is said of one that does not end.
+    /// Types `line` and waits for the next prompt.
+    ///
+    /// `respond` receives the output so far, and returns a line to type if the command is prompting for input.
+    /// `description` appears in the panic message on timeout.
     pub(super) fn enter(
         &mut self,
-        what: &str,
+        description: &str,
         line: &str,
-        answer: impl FnMut(&str) -> Option<String>,
+        respond: impl FnMut(&str) -> Option<String>,
     ) -> Reply {
         self.press(line);
-        self.wait(what, answer)
+        self.wait(description, respond)
     }
 
     fn press(&mut self, line: &str) {
         let input = self.process.stdin.as_mut().expect("stdin should be piped");
-        let pressed = input.write_all(format!("{line}\n").as_bytes());
-        pressed.and_then(|()| input.flush()).expect("shell should accept input");
+        let result = input.write_all(format!("{line}\n").as_bytes());
+        result.and_then(|()| input.flush()).expect("shell should accept input");
     }
 
-    fn wait(&mut self, what: &str, mut answer: impl FnMut(&str) -> Option<String>) -> Reply {
-        let mut asked = 0;
-        wait_for(what, PATIENCE, || {
-            let said = self.said().get(self.known..).map(<[u8]>::to_vec);
-            let said = said.unwrap_or_default();
-            let text = String::from_utf8_lossy(&said).into_owned();
-            let reply = match text
+    fn wait(&mut self, description: &str, mut respond: impl FnMut(&str) -> Option<String>) -> Reply {
+        let mut responded_up_to = 0;
+        wait_for(description, PATIENCE, || {
+            let output = self.said().get(self.known..).map(<[u8]>::to_vec);
+            let output = output.unwrap_or_default();
+            let text = String::from_utf8_lossy(&output).into_owned();
+            let result = match text
                 .strip_suffix(PROMPT)
-                .and_then(|it| it.rsplit_once(PROMPT))
+                .and_then(|rest| rest.rsplit_once(PROMPT))
             {
                 Some((text, code)) => Reply::Ended(code.parse().unwrap_or(-1), plain(text)),
                 None if text.ends_with(MORE) => Reply::More,
                 None => {
-                    if said.len() > asked
-                        && let Some(answer) = answer(&text)
+                    if output.len() > responded_up_to
+                        && let Some(response) = respond(&text)
                     {
-                        // As the terminal would show it.
-                        let shown = format!("{answer}\n");
-                        self.said().extend(shown.bytes());
-                        asked = said.len() + shown.len();
-                        self.press(&answer);
+                        // Echo is off, so record the input as a terminal would show it.
+                        let echo = format!("{response}\n");
+                        self.said().extend(echo.bytes());
+                        responded_up_to = output.len() + echo.len();
+                        self.press(&response);
                     }
                     return Err(plain(&text));
                 }
             };
-            self.known += said.len();
-            Ok(reply)
+            self.known += output.len();
+            Ok(result)
         })
     }
 
@@ -139,7 +140,7 @@ impl Shell {
     }
 }
 
-/// What stays on a terminal of `text`, without colours and without lines that were wiped.
+/// Returns the text that remains visible on a terminal, without colour codes and erased lines.
 fn plain(text: &str) -> String {
     let mut parts = text.split("\u{1b}[");
     let first = parts.next().unwrap_or_default().to_owned();
@@ -160,7 +161,7 @@ mod tests {
     use super::plain;
 
     #[test]
-    fn what_was_wiped_is_not_seen() {
+    fn erased_lines_and_colours_are_removed() {
         let text = "a\r\n\u{1b}[1mwaits\u{1b}[0m\r\u{1b}[2K\u{1b}[32mb\u{1b}[0m\r\n";
         assert_eq!(plain(text), "a\nb\n");
     }
