@@ -121,11 +121,11 @@ impl Gate {
     /// # Panics
     /// When that is no address of this place.
     pub fn at(address: IpAddr, behind: SocketAddr) -> Self {
-        let listener = TcpListener::bind((address, 0)).expect("a port");
+        let listener = TcpListener::bind((address, 0)).expect("an ephemeral port should be free");
         listener
             .set_nonblocking(true)
-            .expect("a listener can be polled");
-        let address = listener.local_addr().expect("a listener has an address");
+            .expect("listener should support non-blocking mode");
+        let address = listener.local_addr().expect("listener should have a local address");
         let state = State {
             fault: Fault::None,
             is_over: false,
@@ -194,7 +194,7 @@ impl Drop for Gate {
 
 impl Shared {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no holder panics")
+        self.state.lock().expect("mutex should not be poisoned")
     }
 
     /// Notes a call that came; its number.
@@ -220,7 +220,7 @@ impl Shared {
         let holds =
             |fault| fault == Fault::Slow || (is_association && fault == Fault::AssociationsHeld);
         while holds(state.fault) && !state.is_over {
-            state = self.changed.wait(state).expect("no holder panics");
+            state = self.changed.wait(state).expect("mutex should not be poisoned");
         }
         (!state.is_over).then_some(state.fault)
     }
@@ -251,7 +251,7 @@ fn accept(listener: &TcpListener, shared: &Arc<Shared>) {
             }
             Err(_) => {
                 let waited = shared.changed.wait_timeout(state, TICK);
-                drop(waited.expect("no holder panics"));
+                drop(waited.expect("mutex should not be poisoned"));
             }
         }
     }

@@ -32,8 +32,8 @@ impl ManyInstances {
     /// When there is no port, or no instance in `pattern`.
     pub fn start(count: usize, pattern: &str) -> Self {
         let pages = pages(count, pattern);
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port");
-        let address = listener.local_addr().expect("a listener has an address");
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("an ephemeral port should be free");
+        let address = listener.local_addr().expect("listener should have a local address");
         let bytes = pages.iter().map(String::len).sum();
         let pages = Arc::new(pages);
         let is_over = Arc::new(AtomicBool::new(false));
@@ -103,8 +103,8 @@ fn serve(mut connection: TcpStream, pages: &[String]) -> io::Result<()> {
 }
 
 fn pages(count: usize, pattern: &str) -> Vec<String> {
-    let (before, rest) = pattern.split_once("<reservationSet>").expect("an answer");
-    let (reservations, after) = rest.split_once("</reservationSet>").expect("a whole one");
+    let (before, rest) = pattern.split_once("<reservationSet>").expect("response should be valid");
+    let (reservations, after) = rest.split_once("</reservationSet>").expect("response should be complete");
     let first = |name: &str| {
         let mut found = texts(reservations, name).into_iter();
         found
@@ -114,7 +114,7 @@ fn pages(count: usize, pattern: &str) -> Vec<String> {
     let known = ["instanceId", "reservationId", "privateIpAddress"].map(first);
     let [instance, reservation, address] = known.each_ref().map(String::as_str);
     let numbered = |number: usize| {
-        let [_, high, middle, low] = u32::try_from(number).expect("a number").to_be_bytes();
+        let [_, high, middle, low] = u32::try_from(number).expect("instance number should fit in u32").to_be_bytes();
         reservations
             .replace(instance, &format!("i-{number:017x}"))
             .replace(reservation, &format!("r-{number:017x}"))

@@ -23,7 +23,7 @@ impl InstanceMetadata {
     /// # Panics
     /// When `address` is none of this place.
     pub fn door_at(address: IpAddr) -> TcpListener {
-        TcpListener::bind((address, 0)).expect("a port")
+        TcpListener::bind((address, 0)).expect("an ephemeral port should be free")
     }
 
     /// One behind `door`, a listener in the network of who will ask.
@@ -31,7 +31,7 @@ impl InstanceMetadata {
     /// # Panics
     /// When that is no listener any more.
     pub fn open(door: TcpListener) -> Self {
-        let address = door.local_addr().expect("a listener has an address");
+        let address = door.local_addr().expect("listener should have a local address");
         let told = Arc::default();
         let service = Self {
             told: Arc::clone(&told),
@@ -66,7 +66,7 @@ impl InstanceMetadata {
 type Told = BTreeMap<(IpAddr, String), String>;
 
 fn told(told: &Mutex<Told>) -> MutexGuard<'_, Told> {
-    told.lock().expect("no holder panics")
+    told.lock().expect("mutex should not be poisoned")
 }
 
 /// Answers the questions of one connection (Amazon EC2 User Guide, "Use the Instance Metadata Service to access instance

@@ -35,7 +35,7 @@ impl Moto {
     /// # Panics
     /// When there is no Python with moto, with the way to get one; or when it does not start.
     pub fn start(settings: &[(&str, &str)]) -> Self {
-        let script = in_repository("tests/python/strict_moto_server.py").expect("the script");
+        let script = in_repository("tests/python/strict_moto_server.py").expect("strict_moto_server.py should exist");
         let mut command = Command::new(python());
         command.args(["-u", "-c", SERVER]).arg(script);
         Self::running(command.envs(settings.iter().copied()))
@@ -50,18 +50,18 @@ impl Moto {
             .stderr(Stdio::piped())
             .spawn()
             .unwrap_or_else(|error| panic!("{}: {error}", python.to_string_lossy()));
-        let mut words = BufReader::new(child.stderr.take().expect("its standard error is piped"));
+        let mut words = BufReader::new(child.stderr.take().expect("stderr should be piped"));
         let mut said = String::new();
         let address = loop {
             let mut line = String::new();
-            let length = words.read_line(&mut line).expect("what moto says is text");
+            let length = words.read_line(&mut line).expect("moto's output should be UTF-8");
             assert!(
                 length > 0,
                 "moto did not start with {} (`make test-tools` installs it):\n{said}",
                 python.to_string_lossy()
             );
             if let Some((_, address)) = line.split_once("Running on http://") {
-                break address.trim().parse().expect("moto says where it listens");
+                break address.trim().parse().expect("moto should print a valid address");
             }
             said.push_str(&line);
         };
@@ -113,7 +113,7 @@ impl Moto {
             ],
             body: form.join("&").into_bytes(),
         };
-        let answer = http::exchange(self.address, &request).expect("moto answers");
+        let answer = http::exchange(self.address, &request).expect("moto should respond");
         let body = String::from_utf8_lossy(&answer.body).into_owned();
         assert!(answer.first.contains(" 200 "), "{parameters:?}: {body}");
         body

@@ -109,7 +109,7 @@ impl Dns {
         let mut values = sets
             .filter(|set| set.kind == "TXT" && set.name == record)
             .flat_map(|set| set.values);
-        let before = values.next().expect("the name has an ownership record");
+        let before = values.next().expect("name should have an ownership record");
         let before = before.replace("&quot;", "\"");
         let change = |action: &str, value: &str| {
             let value = value.replace('"', "&quot;");
@@ -191,7 +191,7 @@ impl Dns {
             ],
             body: body.as_bytes().to_vec(),
         };
-        let answer = http::exchange(self.moto.address(), &request).expect("Route53 answers");
+        let answer = http::exchange(self.moto.address(), &request).expect("Route 53 should respond");
         let text = String::from_utf8_lossy(&answer.body).into_owned();
         let is_done = [" 200 ", " 201 "]
             .iter()

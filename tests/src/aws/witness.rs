@@ -90,7 +90,7 @@ impl Witness {
             is_over: false,
         };
         let shared = Shared {
-            behind: behind.expect("an address and a port"),
+            behind: behind.expect("address should be IP:PORT"),
             batches: Mutex::default(),
             state: Mutex::new(state),
             changed: Condvar::new(),
@@ -105,10 +105,10 @@ impl Witness {
     /// # Panics
     /// When that is no address of this place.
     pub fn door_at(address: IpAddr) -> TcpListener {
-        let listener = TcpListener::bind((address, 0)).expect("a port");
+        let listener = TcpListener::bind((address, 0)).expect("an ephemeral port should be free");
         listener
             .set_nonblocking(true)
-            .expect("a listener can be polled");
+            .expect("listener should support non-blocking mode");
         listener
     }
 
@@ -118,7 +118,7 @@ impl Witness {
     /// # Panics
     /// When it is no door any more.
     pub fn open(&self, door: TcpListener) -> String {
-        let address = door.local_addr().expect("a listener has an address");
+        let address = door.local_addr().expect("listener should have a local address");
         let shared = Arc::clone(&self.shared);
         std::thread::spawn(move || accept(&door, &shared));
         format!("http://{address}")
@@ -177,7 +177,7 @@ impl Witness {
                 }
                 match after {
                     Some(after) => {
-                        assert!(used.insert((name, after)), "{after} was there before");
+                        assert!(used.insert((name, after)), "ownership value {after} was reused");
                         last.insert(name, after);
                     }
                     None => drop(last.remove(name)),
@@ -251,11 +251,11 @@ fn word<'a>(ownership: &'a str, name: &str) -> &'a str {
 
 impl Shared {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no holder panics")
+        self.state.lock().expect("mutex should not be poisoned")
     }
 
     fn batches(&self) -> MutexGuard<'_, Vec<Batch>> {
-        self.batches.lock().expect("no holder panics")
+        self.batches.lock().expect("mutex should not be poisoned")
     }
 
     fn passage(&self, from: IpAddr) -> Passage {
@@ -270,7 +270,7 @@ impl Shared {
         }
         state.held.push(from);
         while state.passage(from) == Passage::BatchesHeld && !state.is_over {
-            state = self.changed.wait(state).expect("no holder panics");
+            state = self.changed.wait(state).expect("mutex should not be poisoned");
         }
         if let Some(at) = state.held.iter().position(|found| *found == from) {
             state.held.swap_remove(at);
@@ -308,7 +308,7 @@ fn accept(listener: &TcpListener, shared: &Arc<Shared>) {
             Err(_) => {
                 let state = shared.state();
                 let waited = shared.changed.wait_timeout(state, TICK);
-                if waited.expect("no holder panics").0.is_over {
+                if waited.expect("mutex should not be poisoned").0.is_over {
                     return;
                 }
             }

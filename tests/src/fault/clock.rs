@@ -36,9 +36,9 @@ impl WrongClock {
 impl fmt::Display for WrongClock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { node, seconds, .. } = self;
-        write!(f, "the clock of node {node} is set by {seconds:+} s")?;
+        write!(f, "the clock of node {node} is shifted by {seconds:+} s")?;
         if self.is_restarted {
-            write!(f, " and its agent started again")?;
+            write!(f, " and its agent is restarted")?;
         }
         Ok(())
     }
@@ -61,7 +61,7 @@ impl Fault for WrongClock {
                 ["is not valid before", "expired"]
                     .iter()
                     .any(|words| said.contains(words)),
-                "an agent whose certificate is of another time says so:\n{said}"
+                "the agent should log that its certificate is expired or not yet valid:\n{said}"
             );
             node.start_agent();
         }

@@ -42,7 +42,7 @@ impl fmt::Display for DamagedStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "the store of node {} is damaged: {:?}",
+            "the store of node {} is corrupted: {:?}",
             self.node, self.damage
         )
     }
@@ -58,7 +58,7 @@ impl Fault for DamagedStore {
         node.start_agent();
         let aside = format!("mv {0} {0}.damaged", store.display());
         let said = || node.log_tail(usize::MAX).split_off(log);
-        let refused = wait_for("an agent takes part or says what to do", PATIENCE, || {
+        let refused = wait_for("the agent rejoins or logs a remedy", PATIENCE, || {
             if fleet.status_of(self.node).is_ok() {
                 return Ok(false);
             }
@@ -74,7 +74,7 @@ impl Fault for DamagedStore {
                 said()
             );
             // Nobody has to start it again.
-            fs::rename(&store, store.with_extension("redb.damaged")).expect("a damaged store");
+            fs::rename(&store, store.with_extension("redb.damaged")).expect("corrupt store should be moved aside");
         }
     }
 
@@ -94,24 +94,24 @@ fn do_damage(store: &Path, damage: Damage) {
     match damage {
         Damage::Truncated(percent) => {
             let file = OpenOptions::new().write(true).open(store);
-            let file = file.expect("a store's file");
-            let length = file.metadata().expect("a store's length").len();
+            let file = file.expect("store file should be accessible");
+            let length = file.metadata().expect("store size should be available").len();
             file.set_len(length * u64::from(percent) / 100)
-                .expect("a store can be truncated");
+                .expect("store should be truncated");
         }
         Damage::Flipped(bits, seed) => {
-            let mut bytes = fs::read(store).expect("a store's file");
+            let mut bytes = fs::read(store).expect("store file should be accessible");
             let mut random = StdRng::seed_from_u64(seed);
             for _ in 0..bits {
                 let place = random.random_range(0..bytes.len());
                 bytes[place] ^= 1 << random.random_range(0..8_u32);
             }
-            fs::write(store, bytes).expect("a store's file");
+            fs::write(store, bytes).expect("store file should be accessible");
         }
         Damage::Overwritten => {
-            let length = fs::metadata(store).expect("a store's length").len();
-            let length = usize::try_from(length).expect("a small store");
-            fs::write(store, vec![b'?'; length]).expect("a store's file");
+            let length = fs::metadata(store).expect("store size should be available").len();
+            let length = usize::try_from(length).expect("store size should fit in usize");
+            fs::write(store, vec![b'?'; length]).expect("store file should be accessible");
         }
     }
 }

@@ -66,13 +66,13 @@ impl Fault for ReadOnlyDisk {
         let apply = fleet.wait_apply(self.node, |apply| apply.state() == State::Failed);
         assert!(
             apply.error.contains("Read-only file system"),
-            "a node says why it does not follow: {apply:?}"
+            "the node should report why it cannot apply specs: {apply:?}"
         );
         fleet.restart(self.node);
         let said = node.wait_ended();
         assert!(
             said.contains("Read-only file system") && said.contains("let the agent's user write"),
-            "an agent that cannot write says so:\n{said}"
+            "the agent should log that it cannot write:\n{said}"
         );
     }
 
@@ -110,9 +110,9 @@ impl BrokenDisk {
 
 impl fmt::Display for BrokenDisk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the disk of node {} breaks down", self.node)?;
+        write!(f, "the disk of node {} fails", self.node)?;
         match self.has_restart {
-            true => write!(f, ", and its agent is started again afterwards"),
+            true => write!(f, ", and its agent is restarted afterwards"),
             false => Ok(()),
         }
     }
@@ -123,7 +123,7 @@ impl Fault for BrokenDisk {
         let (fleet, node) = (trial.fleet(), trial.fleet().node(self.node));
         disk::break_down(&node.settings().data());
         let others = fleet.but(&[self.node]);
-        let said = wait_for("a node says that its disk failed", PATIENCE, || {
+        let said = wait_for("the node reports the disk failure", PATIENCE, || {
             let status = fleet.status_of(others[0])?;
             let own = status.nodes.iter().find(|one| one.id == node.id());
             let unfit = own.map(|own| own.unfit.clone()).unwrap_or_default();
@@ -137,12 +137,12 @@ impl Fault for BrokenDisk {
             assert!(said.contains(part), "no {part:?} in: {said}");
         }
         let leader = fleet.leader();
-        assert_ne!(leader, self.node, "who cannot write does not lead");
+        assert_ne!(leader, self.node, "a node with a failed disk should not lead");
     }
 
     fn end(&mut self, trial: &Trial) {
         let (fleet, node) = (trial.fleet(), trial.fleet().node(self.node));
-        assert!(node.has_agent(), "an agent outlives its disk");
+        assert!(node.has_agent(), "the agent should survive the disk failure");
         disk::repair(&node.settings().data());
         if self.has_restart {
             fleet.restart(self.node);

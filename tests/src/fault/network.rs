@@ -45,7 +45,7 @@ impl fmt::Display for Partition {
         } else {
             ""
         };
-        write!(f, "nodes {:?} cut off from the rest{forced}", self.away)
+        write!(f, "nodes {:?} are partitioned from the rest{forced}", self.away)
     }
 }
 
@@ -112,8 +112,8 @@ impl OneWay {
 impl fmt::Display for OneWay {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.way {
-            Way::Out => write!(f, "node {} is not heard", self.node),
-            Way::In => write!(f, "node {} hears nobody", self.node),
+            Way::Out => write!(f, "packets from node {} are dropped", self.node),
+            Way::In => write!(f, "packets to node {} are dropped", self.node),
         }
     }
 }
@@ -147,7 +147,7 @@ impl Flapping {
 impl fmt::Display for Flapping {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { node, times } = self;
-        write!(f, "node {node} is cut off {times} times for {FLAP:?}")
+        write!(f, "node {node} is partitioned {times} times for {FLAP:?}")
     }
 }
 
@@ -226,7 +226,7 @@ impl Delay {
 
 impl fmt::Display for Delay {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "each packet between nodes takes {:?}", self.delay)
+        write!(f, "packets between nodes are delayed by {:?}", self.delay)
     }
 }
 

@@ -146,7 +146,7 @@ impl Fault for KilledHaproxy {
     fn begin(&mut self, trial: &Trial) {
         let node = trial.fleet().node(self.node);
         node.haproxies().iter().for_each(Process::kill);
-        wait_until("an agent starts HAProxy again", PATIENCE, || {
+        wait_until("the agent restarts HAProxy", PATIENCE, || {
             trial.fleet().ask(self.node).is_ok()
         });
     }
@@ -218,7 +218,7 @@ impl fmt::Display for FewDescriptors {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "no file descriptor is left to the agent of node {}",
+            "the agent of node {} runs out of file descriptors",
             self.node
         )
     }
@@ -227,7 +227,7 @@ impl fmt::Display for FewDescriptors {
 impl Fault for FewDescriptors {
     fn begin(&mut self, trial: &Trial) {
         let process = trial.fleet().node(self.node).agent_process();
-        let open = fs::read_dir(format!("/proc/{}/fd", process.pid)).expect("an agent's files");
+        let open = fs::read_dir(format!("/proc/{}/fd", process.pid)).expect("agent's file descriptors should be listable");
         let before = limit(&process, open.count() as u64);
         self.before = Some((process, before));
     }
@@ -247,7 +247,7 @@ fn limit(process: &Process, descriptors: u64) -> u64 {
         maximum: getrlimit(Resource::Nofile).maximum,
     };
     let before = prlimit(pid, Resource::Nofile, new);
-    let before = before.expect("the limits of one's own child can be set");
+    let before = before.expect("prlimit should succeed on a child process");
     before.current.unwrap_or(descriptors)
 }
 
@@ -267,7 +267,7 @@ impl Twin {
 
 impl fmt::Display for Twin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "another machine has the id of node {}", self.node)
+        write!(f, "a second machine uses the ID of node {}", self.node)
     }
 }
 

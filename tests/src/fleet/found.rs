@@ -55,7 +55,7 @@ impl Fleet {
     pub fn endpoints(&self, number: usize) -> String {
         let status = self
             .status_of(number)
-            .expect("a node that is asked for its revision answers");
+            .expect("node should report its status");
         let endpoints = status.endpoints.map(|info| info.revision);
         endpoints.unwrap_or_default()
     }
@@ -71,11 +71,11 @@ impl Fleet {
     pub fn wait_answered_by(&self, numbers: &[usize], names: &[&str]) {
         for number in numbers {
             let wanted: BTreeSet<_> = names.iter().map(|name| (*name).to_owned()).collect();
-            wait_for("a node has exactly these servers", PATIENCE, || {
+            wait_for("the node routes to exactly these servers", PATIENCE, || {
                 let found = self.answering(*number, 2 * names.len())?;
                 match found == wanted {
                     true => Ok(()),
-                    false => Err(format!("node {number}: {found:?} answer, not {wanted:?}")),
+                    false => Err(format!("node {number}: got responses from {found:?}; expected {wanted:?}")),
                 }
             });
         }

@@ -171,14 +171,14 @@ pub fn written(finished: &Finished) -> String {
     let finished = finished.clone().expect_code(0);
     let response: v1::WriteSpecResponse = finished.json();
     assert!(response.committed, "{finished}");
-    response.revision.expect("a write has a revision").revision
+    response.revision.expect("write response should have a revision").revision
 }
 
 impl Drop for Fleet {
     fn drop(&mut self) {
         if std::thread::panicking() {
             for node in &self.nodes {
-                eprintln!("--- {} says last:\n{}", node.id(), node.log_tail(40));
+                eprintln!("--- end of the log of {}:\n{}", node.id(), node.log_tail(40));
             }
         }
     }

@@ -32,7 +32,7 @@ impl Fleet {
                     refusals += 1;
                 }
                 answer => {
-                    answer.expect("an answer");
+                    answer.expect("response should be valid");
                     served += 1;
                     refusals = 0;
                 }

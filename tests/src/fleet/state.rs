@@ -34,7 +34,7 @@ impl Fleet {
             leader
                 .copied()
                 .filter(|_| agreed)
-                .ok_or_else(|| format!("{numbers:?} say {leaders:?}"))
+                .ok_or_else(|| format!("nodes {numbers:?} report {leaders:?}"))
         })
     }
 
@@ -44,7 +44,7 @@ impl Fleet {
         self.numbers()
             .into_iter()
             .find(|number| *number != leader)
-            .expect("a fleet has more than a leader")
+            .expect("fleet should have a follower")
     }
 
     /// The fleet as the agent of node `number` sees it.
@@ -59,13 +59,13 @@ impl Fleet {
     pub fn current(&self, number: usize) -> String {
         let status = self
             .status_of(number)
-            .expect("a node that is asked for its revision answers");
+            .expect("node should report its status");
         status.spec.map(|info| info.revision).unwrap_or_default()
     }
 
     /// Waits until every agent sees every node live, and all see one leader.
     pub fn wait_formed(&self) {
-        wait_for("a fleet forms", PATIENCE, || {
+        wait_for("the fleet forms", PATIENCE, || {
             let all = self
                 .numbers()
                 .into_iter()
@@ -108,7 +108,7 @@ impl Fleet {
         number: usize,
         condition: impl Fn(&v1::ApplyStatus) -> bool,
     ) -> v1::ApplyStatus {
-        wait_for("a node brings its HAProxy to a spec", PATIENCE, || {
+        wait_for("the node reports the expected apply status", PATIENCE, || {
             let status = self.status_of(number)?;
             let own = status
                 .nodes
@@ -143,7 +143,7 @@ impl Fleet {
     /// Waits until each of the nodes `numbers` serves the spec with `marker`.
     pub fn wait_served_by(&self, numbers: &[usize], marker: &str) {
         for number in numbers {
-            wait_for("a node serves a spec", PATIENCE, || {
+            wait_for("the node serves the spec", PATIENCE, || {
                 match self.ask(*number) {
                     Ok(answer) if answer.header(MARKER) == Some(marker) => Ok(()),
                     other => Err(format!("node {number}: {other:?}")),

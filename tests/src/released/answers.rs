@@ -79,14 +79,14 @@ fn compare(
                 let path = format!("{path}.{key}");
                 match today.get(key) {
                     Some(today) => compare(&path, today, released, likeness, found),
-                    None => found.push(format!("{path} is gone")),
+                    None => found.push(format!("{path} is missing")),
                 }
             }
         }
         (Value::Array(today), Value::Array(released)) => {
             if today.len() < released.len() {
                 let (today, released) = (today.len(), released.len());
-                found.push(format!("{path} has {today} of {released} parts"));
+                found.push(format!("{path} has {today} of {released} elements"));
             }
             // What came since may stand before it, as in a history.
             let is_there = |released| {
@@ -102,7 +102,7 @@ fn compare(
         }
         _ if likeness == Likeness::Form && is_alike(today, released) => {}
         _ if today == released => {}
-        _ => found.push(format!("{path} is {today}, and was {released}")),
+        _ => found.push(format!("{path} is {today}, but was {released}")),
     }
 }
 
@@ -141,14 +141,14 @@ mod tests {
         let released = json!({"nodes": [{"id": "lb1"}, {"id": "lb2"}], "at": 5, "by": "ada"});
         let today = json!({"nodes": [{"name": "lb1"}], "at": 6, "by": 7});
         let form = [
-            ".nodes has 1 of 2 parts",
-            ".nodes[0].id is gone",
-            ".by is 7, and was \"ada\"",
+            ".nodes has 1 of 2 elements",
+            ".nodes[0].id is missing",
+            ".by is 7, but was \"ada\"",
         ];
         assert_eq!(lacks(&today, &released, Likeness::Form), form);
         let values = lacks(&today, &released, Likeness::Values);
         assert!(
-            values.contains(&".at is 6, and was 5".to_owned()),
+            values.contains(&".at is 6, but was 5".to_owned()),
             "{values:?}"
         );
     }

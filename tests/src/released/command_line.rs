@@ -21,7 +21,7 @@ pub fn offered(program: &Path) -> BTreeSet<String> {
 
 fn help(program: &Path, path: &[String]) -> String {
     let output = Command::new(program).args(path).arg("-h").output();
-    String::from_utf8(output.expect("the program starts").stdout).expect("text")
+    String::from_utf8(output.expect("binary should start").stdout).expect("help should be UTF-8")
 }
 
 /// Options that go with every command, `everywhere`, are a single line of each. The first help alone has them.
@@ -205,7 +205,7 @@ fn example(kind: &str) -> &'static str {
         "UNIT" => "haproxy.service",
         "URL" => "http://lb1/stats;csv",
         other => {
-            panic!("<{other}> is a kind of argument for which no example stands here: add one")
+            panic!("no example value is defined for <{other}>; add one here")
         }
     }
 }

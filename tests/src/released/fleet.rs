@@ -68,7 +68,7 @@ impl OldFleet {
             .arg("-C")
             .arg(&fleet)
             .status();
-        assert!(unpacked.expect("tar starts").success(), "{release:?}");
+        assert!(unpacked.expect("tar should start").success(), "{release:?}");
         replace(&fleet, PLACE, &fleet.display().to_string());
         let file = scratch.path().join("clock");
         let ahead = now.as_second() - Timestamp::now().as_second();
@@ -91,14 +91,14 @@ impl OldFleet {
     }
 
     fn start_agent(&mut self, node: &str) {
-        let log = File::create(self.log(node)).expect("an agent's log");
+        let log = File::create(self.log(node)).expect("agent log should be writable");
         let mut command = Command::new(hafleet());
         command
             .args(["agent", "--config"])
             .arg(self.directory().join(node).join("agent.toml"))
             .envs(&self.environment)
             .stdin(Stdio::null())
-            .stdout(log.try_clone().expect("a second handle of the log"))
+            .stdout(log.try_clone().expect("log handle should be clonable"))
             .stderr(log);
         if node == "lb1" {
             command
@@ -110,7 +110,7 @@ impl OldFleet {
 
     /// Until everybody is there, somebody leads, and every HAProxy runs the spec.
     fn wait_whole(&self) {
-        wait_for("the fleet of a release is whole", LIMIT, || {
+        wait_for("the restored fleet is ready", LIMIT, || {
             let logs = NODES
                 .map(|node| log_tail(&self.log(node), 10))
                 .join("\n---\n");
@@ -179,7 +179,7 @@ impl OldFleet {
         };
         Answer {
             command: command.to_vec(),
-            exit_status: finished.code.expect("no signal ended it"),
+            exit_status: finished.code.expect("command should not be killed by a signal"),
             answer: serde_json::from_str(answer)
                 .unwrap_or_else(|error| panic!("{error} in {finished}")),
         }
@@ -207,10 +207,10 @@ impl OldFleet {
         }
         curl.arg(format!("{LB_AGENT}{path}"));
         let finished = self.client().finish(curl).expect_code(0);
-        let (answer, status) = finished.stdout.rsplit_once('\n').expect("a status");
+        let (answer, status) = finished.stdout.rsplit_once('\n').expect("curl should print the status code");
         Exchange {
-            status: status.parse().expect("a status"),
-            answer: serde_json::from_str(answer).expect("an answer in JSON"),
+            status: status.parse().expect("curl should print the status code"),
+            answer: serde_json::from_str(answer).expect("response should be JSON"),
             ..request.clone()
         }
     }
@@ -238,14 +238,14 @@ pub fn add_vip_subnet(namespace: &Namespace) {
 
 /// Writes `to` where text files below `folder` have `from`.
 pub fn replace(folder: &Path, from: &str, to: &str) {
-    for entry in fs::read_dir(folder).expect("a directory").flatten() {
+    for entry in fs::read_dir(folder).expect("directory should be accessible").flatten() {
         let path = entry.path();
         if path.is_dir() {
             replace(&path, from, to);
         } else if let Ok(text) = fs::read_to_string(&path)
             && text.contains(from)
         {
-            fs::write(&path, text.replace(from, to)).expect("a file of the fleet");
+            fs::write(&path, text.replace(from, to)).expect("fleet file should be writable");
         }
     }
 }

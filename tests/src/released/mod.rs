@@ -35,11 +35,11 @@ impl Release {
     /// # Panics
     /// When there is none.
     pub fn all() -> Vec<Self> {
-        let kept = fs::read_dir(Self::folder()).expect("the folder of releases");
+        let kept = fs::read_dir(Self::folder()).expect("tests/released should be readable");
         let directories = kept.flatten().map(|entry| entry.path());
         let mut directories: Vec<_> = directories.filter(|path| path.is_dir()).collect();
         directories.sort();
-        assert!(!directories.is_empty(), "no release is kept");
+        assert!(!directories.is_empty(), "tests/released contains no releases");
         directories
             .into_iter()
             .map(|directory| Self { directory })
@@ -97,19 +97,19 @@ impl Release {
         let stored: Value = self.json("stored.json");
         let mut written = Vec::new();
         find_times(&stored, &mut written);
-        written.into_iter().max().expect("somebody wrote")
+        written.into_iter().max().expect("stored.json should contain a write time")
     }
 
     /// Writes one of its files, a line for each of `lines`.
     pub fn keep_lines(&self, file: &str, lines: &BTreeSet<String>) {
         let lines: Vec<_> = lines.iter().map(String::as_str).collect();
-        fs::write(self.path(file), lines.join("\n") + "\n").expect("a file of the release");
+        fs::write(self.path(file), lines.join("\n") + "\n").expect("release file should be writable");
     }
 
     /// Writes one of its files as JSON that people can read.
     pub fn keep(&self, file: &str, value: &impl Serialize) {
-        let text = serde_json::to_string_pretty(value).expect("JSON");
-        fs::write(self.path(file), text + "\n").expect("a file of the release");
+        let text = serde_json::to_string_pretty(value).expect("value should serialize to JSON");
+        fs::write(self.path(file), text + "\n").expect("release file should be writable");
     }
 }
 
@@ -118,7 +118,7 @@ fn find_times(value: &Value, times: &mut Vec<Timestamp>) {
     match value {
         Value::Object(parts) => {
             let time = parts.get("written_at").and_then(Value::as_str);
-            times.extend(time.map(|time| time.parse::<Timestamp>().expect("a time")));
+            times.extend(time.map(|time| time.parse::<Timestamp>().expect("timestamp should be valid")));
             parts.values().for_each(|part| find_times(part, times));
         }
         Value::Array(parts) => parts.iter().for_each(|part| find_times(part, times)),

@@ -17,8 +17,8 @@ pub fn offered() -> BTreeSet<String> {
     let root = repository().join("proto");
     let mut files = Vec::new();
     find(&root, &mut files);
-    let compiled = protox::compile(files, [&root]).expect("the protocols compile");
-    let pool = DescriptorPool::from_file_descriptor_set(compiled).expect("whole descriptors");
+    let compiled = protox::compile(files, [&root]).expect("proto files should compile");
+    let pool = DescriptorPool::from_file_descriptor_set(compiled).expect("descriptor set should be complete");
     let ours = |package: &str| package.starts_with("hafleet.");
     let messages = pool.all_messages();
     let messages = messages.filter(|message| ours(message.package_name()));
@@ -33,7 +33,7 @@ pub fn offered() -> BTreeSet<String> {
 
 fn find(folder: &PathBuf, files: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(folder)
-        .expect("a folder of protocols")
+        .expect("proto directory should be readable")
         .flatten()
     {
         let path = entry.path();

@@ -58,7 +58,7 @@ impl<'a> Walk<'a> {
             if !self.under_way.contains(&name) {
                 self.under_way.push(name);
                 let defined = self.schema.pointer(name.trim_start_matches('#'));
-                self.see(place, defined.expect("a schema defines what it refers to"));
+                self.see(place, defined.expect("$ref should resolve"));
                 self.under_way.pop();
             }
             return;
