@@ -1,4 +1,4 @@
-//! moto behind a gate, and the few words that most tests need.
+//! A moto server behind a fault proxy, with helpers for common EC2 and Auto Scaling operations.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -6,13 +6,13 @@ use std::sync::Arc;
 use super::gate::{Fault, Gate};
 use super::moto::{KEY, Moto, texts};
 
-/// The region of calls that say none.
+/// The default region.
 pub const REGION: &str = "eu-west-1";
 
-/// An image that moto has in every region.
+/// An AMI that moto has in every region.
 const IMAGE: &str = "ami-12c6146b";
 
-/// EC2 and Auto Scaling of a test's own, at [`Cloud::endpoint`]. What tests do to it goes past the gate.
+/// Mock EC2 and Auto Scaling services at [`MockAws::endpoint`]. The helper methods bypass the fault proxy.
 #[derive(Debug)]
 pub struct Cloud {
     moto: Arc<Moto>,
@@ -20,28 +20,28 @@ pub struct Cloud {
 }
 
 impl Cloud {
-    /// Where instances have their addresses: without a subnet, and in those that are there from the start.
+    /// The ranges of instances' private addresses: without a subnet, and in the default subnets.
     pub const RANGES: [&str; 2] = ["10.0.0.0/8", "172.31.0.0/16"];
 
-    /// Starts one that has no instances.
+    /// Starts the services on loopback, with no instances.
     ///
     /// # Panics
-    /// When moto does not start.
+    /// Panics if moto fails to start.
     pub fn start() -> Self {
         Self::start_at(Ipv4Addr::LOCALHOST.into())
     }
 
-    /// The same, to be reached at `address`.
+    /// Starts the services with the proxy listening on `address`.
     ///
     /// # Panics
-    /// When moto does not start, or that is no address of this place.
+    /// Panics if moto fails to start or `address` is not local.
     pub fn start_at(address: IpAddr) -> Self {
         let moto = Arc::new(Moto::start(&[]));
-        let gate = Gate::at(address, moto.address());
-        Self { moto, gate }
+        let proxy = Gate::at(address, moto.address());
+        Self { moto, gate: proxy }
     }
 
-    /// The same cloud by a way of its own, which can fail alone.
+    /// Returns a handle to the same services with a separate proxy, which can fail independently.
     pub fn beside(&self) -> Self {
         Self {
             gate: Gate::before(self.moto.address()),
@@ -54,20 +54,20 @@ impl Cloud {
         super::Dns::of(Arc::clone(&self.moto))
     }
 
-    /// A gate of its own for one program, at `address`.
+    /// Starts an additional proxy on `address`, for use by a single client.
     ///
     /// # Panics
-    /// When that is no address of this place.
+    /// Panics if `address` is not local.
     pub fn gate_at(&self, address: IpAddr) -> Gate {
         Gate::at(address, self.moto.address())
     }
 
-    /// What `AWS_ENDPOINT_URL` should be.
+    /// Returns the value for `AWS_ENDPOINT_URL`.
     pub fn endpoint(&self) -> String {
         self.gate.endpoint()
     }
 
-    /// What programs have in their environment that are to find it, and nothing of AWS's own.
+    /// Returns the environment variables that direct an AWS client to this mock and away from the real AWS.
     pub fn environment(&self) -> [(String, String); 5] {
         let environment = [
             ("AWS_ENDPOINT_URL", self.endpoint()),
@@ -79,32 +79,32 @@ impl Cloud {
         environment.map(|(name, value)| (name.to_owned(), value))
     }
 
-    /// What fails, and what was called.
+    /// Returns the proxy, to inject faults and inspect calls.
     pub fn gate(&self) -> &Gate {
         &self.gate
     }
 
-    /// moto itself, for calls that have no word here.
+    /// Returns the moto server, for calls that have no helper here.
     pub fn moto(&self) -> &Moto {
         &self.moto
     }
 
-    /// From now on nothing is reached.
+    /// Makes the endpoint unreachable.
     pub fn break_down(&self) {
         self.gate.set(Fault::Down);
     }
 
-    /// From now on all is well.
+    /// Clears any injected fault.
     pub fn mend(&self) {
         self.gate.set(Fault::None);
     }
 
-    /// Makes a security group; its id.
+    /// Creates a security group and returns its ID.
     pub fn add_group(&self, name: &str) -> String {
         self.add_group_in(REGION, name)
     }
 
-    /// The same in another region.
+    /// Creates a security group in `region` and returns its ID.
     pub fn add_group_in(&self, region: &str, name: &str) -> String {
         let parameters = [
             ("Action", "CreateSecurityGroup"),
@@ -114,12 +114,12 @@ impl Cloud {
         one(&self.moto.call(region, "ec2", &parameters), "groupId")
     }
 
-    /// Starts an instance in the security group `group` (its id), with tags; its id.
+    /// Launches an instance with `tags` in the security group with the ID `group`, and returns the instance ID.
     pub fn add(&self, group: &str, tags: &[(&str, &str)]) -> String {
         self.add_in(REGION, group, tags)
     }
 
-    /// The same in another region.
+    /// Like [`Self::launch_instance`], but in `region`.
     pub fn add_in(&self, region: &str, group: &str, tags: &[(&str, &str)]) -> String {
         let zone = format!("{region}a");
         let mut parameters = vec![
@@ -142,17 +142,15 @@ impl Cloud {
         one(&self.call(region, "ec2", &parameters), "instanceId")
     }
 
-    /// Terminates instances.
     pub fn remove(&self, ids: &[&str]) {
         self.on_instances("TerminateInstances", ids);
     }
 
-    /// Stops instances: they are there, and not running.
     pub fn stop(&self, ids: &[&str]) {
         self.on_instances("StopInstances", ids);
     }
 
-    /// Gives an instance a tag, or another value of it.
+    /// Adds or overwrites a tag of an instance.
     pub fn change(&self, id: &str, tag: &str, value: &str) {
         let parameters = [
             ("Action", "CreateTags"),
@@ -163,7 +161,6 @@ impl Cloud {
         self.moto.call(REGION, "ec2", &parameters);
     }
 
-    /// The private address of an instance.
     pub fn private_ip(&self, id: &str) -> String {
         let parameters = [("Action", "DescribeInstances"), ("InstanceId.1", id)];
         one(
@@ -172,7 +169,7 @@ impl Cloud {
         )
     }
 
-    /// Makes an Auto Scaling group of so many instances, in a security group of the same name; their ids.
+    /// Creates an Auto Scaling group and a security group, both called `name`, and returns the IDs of the instances.
     pub fn add_auto_scaling_group(&self, name: &str, instances: u32) -> Vec<String> {
         let size = instances.to_string();
         let security_group = self.add_group(name);
@@ -205,7 +202,7 @@ impl Cloud {
         )
     }
 
-    /// Puts an instance of an Auto Scaling group in Standby.
+    /// Moves an instance of an Auto Scaling group to the Standby state.
     pub fn set_aside(&self, group: &str, id: &str) {
         let parameters = [
             ("Action", "EnterStandby"),
@@ -216,12 +213,12 @@ impl Cloud {
         self.moto.call(REGION, "autoscaling", &parameters);
     }
 
-    /// Puts an instance of an Auto Scaling group into its warm pool.
+    /// Moves an instance of an Auto Scaling group to its warm pool.
     pub fn warm(&self, id: &str) {
         self.change(id, "test:warmed", "yes");
     }
 
-    /// Starts a Spot Instance, in the security group `default`; its id.
+    /// Launches a Spot Instance in the security group `default`, and returns its ID.
     pub fn add_spot(&self) -> String {
         let parameters = [
             ("Action", "RequestSpotInstances"),
@@ -232,14 +229,15 @@ impl Cloud {
         one(&self.moto.call(REGION, "ec2", &parameters), "instanceId")
     }
 
-    /// Has EC2 say that it is about to take back a Spot Instance.
+    /// Marks a Spot Instance as about to be interrupted.
     pub fn interrupt(&self, id: &str) {
         self.change(id, "test:interrupted", "yes");
     }
 
-    /// A role of another account, by its ARN, and an instance that runs there in the group `default`, by its id.
-    pub fn add_account(&self, number: &str) -> (String, String) {
-        let role = format!("arn:aws:iam::{number}:role/hafleet");
+    /// Launches an instance in the security group `default` of another account. Returns the ARN of a role in that
+    /// account and the instance ID.
+    pub fn add_account(&self, account_id: &str) -> (String, String) {
+        let role = format!("arn:aws:iam::{account_id}:role/hafleet");
         let assume = [
             ("Action", "AssumeRole"),
             ("RoleArn", role.as_str()),
@@ -252,8 +250,8 @@ impl Cloud {
             ("MinCount", "1"),
             ("MaxCount", "1"),
         ];
-        let started = self.moto.call_as(&key, REGION, "ec2", &run);
-        (role, one(&started, "instanceId"))
+        let response = self.moto.call_as(&key, REGION, "ec2", &run);
+        (role, one(&response, "instanceId"))
     }
 
     fn on_instances(&self, action: &str, ids: &[&str]) {
@@ -274,8 +272,8 @@ impl Cloud {
     }
 }
 
-/// The text of the first element `name`.
+/// Returns the text of the first element called `name`.
 pub(super) fn one(xml: &str, name: &str) -> String {
-    let mut found = texts(xml, name).into_iter();
-    found.next().unwrap_or_else(|| panic!("no {name} in {xml}"))
+    let mut elements = texts(xml, name).into_iter();
+    elements.next().unwrap_or_else(|| panic!("no {name} in {xml}"))
 }

@@ -1,4 +1,4 @@
-//! What stands between AWS and who asks: it lets calls pass, counts them, or answers them with a fault.
+//! An HTTP proxy in front of moto that records API calls and injects faults.
 
 use std::io::{self, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -8,54 +8,54 @@ use std::time::{Duration, Instant};
 
 use super::http::{self, Message};
 
-/// How often a gate looks whether it is over.
+/// How often the listener polls for connections and for shutdown.
 const TICK: Duration = Duration::from_millis(5);
 
-/// The time there, where it is another than here.
+/// The server's time under [`AwsFault::ClockSkew`].
 const THERE_IS: &str = "Thu, 01 Jan 2099 12:00:00 GMT";
 
-/// What becomes of calls.
+/// A fault that the proxy injects into API calls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// They pass.
+    /// Calls are forwarded unchanged.
     None,
-    /// Connections are closed as they come.
+    /// Connections are closed immediately.
     Down,
-    /// They are taken and not answered, until the fault is another.
+    /// Calls get no response until the fault changes.
     Slow,
-    /// The second page of an answer ends in the middle, with the length of all of it.
+    /// Pages after the first are truncated, but announce their full `Content-Length`.
     HalfPage,
-    /// The same without a length, so that HTTP cannot tell.
+    /// Pages after the first are truncated and have no `Content-Length`, so that HTTP cannot detect it.
     HalfPageUnnoticed,
-    /// The second page is answered with `InternalError`.
+    /// Pages after the first fail with `InternalError`.
     FailingPage,
-    /// `RequestLimitExceeded`.
+    /// All calls fail with `RequestLimitExceeded`.
     Throttled,
-    /// `UnauthorizedOperation`.
+    /// All calls fail with `UnauthorizedOperation`.
     Denied,
-    /// `UnauthorizedOperation` for whoever takes an Elastic IP from somewhere.
+    /// `DisassociateAddress` fails with `UnauthorizedOperation`.
     ReleaseDenied,
-    /// Elastic IPs are put nowhere until the fault is another: the calls wait.
+    /// `AssociateAddress` calls are held until the fault changes.
     AssociationsHeld,
-    /// `UnauthorizedOperation` for Auto Scaling alone.
+    /// Auto Scaling calls fail with `AccessDenied`.
     AutoScalingDenied,
-    /// `UnauthorizedOperation` for whoever asks for the regions.
+    /// `DescribeRegions` fails with `UnauthorizedOperation`.
     RegionsDenied,
-    /// `UnauthorizedOperation` in all regions of Asia.
+    /// Calls to the `ap-*` regions fail with `UnauthorizedOperation`.
     AsiaDenied,
-    /// `AccessDenied` for whoever wants to assume a role.
+    /// `AssumeRole` fails with `AccessDenied`.
     RoleDenied,
-    /// `InternalFailure` for whoever wants to assume a role.
+    /// `AssumeRole` fails with `InternalFailure`.
     RoleFailing,
-    /// A page of somebody else's, with 200.
+    /// All calls get an unrelated HTML page with status 200.
     OtherPage,
-    /// `ExpiredToken` of Auto Scaling, until somebody assumes a role.
+    /// Auto Scaling calls fail with `ExpiredToken` until the next `AssumeRole`.
     AutoScalingExpired,
     /// The access key `OLDSESSION` has expired. EC2 reports that as `RequestExpired`, and other services as `ExpiredToken`.
     OldSessionExpired,
-    /// `UnauthorizedOperation` for `DescribeSpotInstanceRequests` only.
+    /// `DescribeSpotInstanceRequests` fails with `UnauthorizedOperation`.
     SpotDenied,
-    /// It is the year 2099 there, and whoever signs for another day is refused.
+    /// The server's date is in 2099, and requests signed for another day fail with `AuthFailure`.
     OtherClock,
 }
 
@@ -73,18 +73,18 @@ impl Fault {
     }
 }
 
-/// One call that came through, or did not.
+/// An API call that the proxy received, whether or not it was forwarded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Call {
-    /// What was called, such as `DescribeInstances`.
+    /// The API action, such as `DescribeInstances`.
     pub action: String,
-    /// When all of it had come.
+    /// The time at which the complete request had arrived.
     pub at: Instant,
-    /// How long it took until it was answered; none while it is not, and of those that never are.
+    /// The time until the response, or `None` if there has been none.
     pub answered_after: Option<Duration>,
 }
 
-/// The gate. It goes when it is dropped, with all its connections.
+/// A running proxy. Dropping it closes the listener and all connections.
 #[derive(Debug)]
 pub struct Gate {
     address: SocketAddr,
@@ -108,19 +108,19 @@ struct State {
 }
 
 impl Gate {
-    /// A gate in front of `behind`, on a port that the system chooses.
+    /// Starts a proxy for `upstream` on an ephemeral loopback port.
     ///
     /// # Panics
-    /// When there is no port.
-    pub fn before(behind: SocketAddr) -> Self {
-        Self::at(Ipv4Addr::LOCALHOST.into(), behind)
+    /// Panics if no port can be bound.
+    pub fn before(upstream: SocketAddr) -> Self {
+        Self::at(Ipv4Addr::LOCALHOST.into(), upstream)
     }
 
-    /// The same at another address of where this runs.
+    /// Starts a proxy for `upstream` on an ephemeral port of `address`.
     ///
     /// # Panics
-    /// When that is no address of this place.
-    pub fn at(address: IpAddr, behind: SocketAddr) -> Self {
+    /// Panics if `address` is not local.
+    pub fn at(address: IpAddr, upstream: SocketAddr) -> Self {
         let listener = TcpListener::bind((address, 0)).expect("an ephemeral port should be free");
         listener
             .set_nonblocking(true)
@@ -133,25 +133,25 @@ impl Gate {
             connections: Vec::new(),
         };
         let shared = Arc::new(Shared {
-            behind,
+            behind: upstream,
             state: Mutex::new(state),
             changed: Condvar::new(),
         });
-        let accepting = shared.clone();
-        let listening = std::thread::spawn(move || accept(&listener, &accepting));
+        let thread_shared = shared.clone();
+        let accept_thread = std::thread::spawn(move || accept(&listener, &thread_shared));
         Self {
             address,
             shared,
-            listening: Some(listening),
+            listening: Some(accept_thread),
         }
     }
 
-    /// What `AWS_ENDPOINT_URL` should be.
+    /// Returns the value for `AWS_ENDPOINT_URL`.
     pub fn endpoint(&self) -> String {
         format!("http://{}", self.address)
     }
 
-    /// What becomes of calls from now on, also of those that wait for an answer.
+    /// Sets the fault for future calls and for calls that are being held.
     pub fn set(&self, fault: Fault) {
         let mut state = self.shared.state();
         state.fault = fault;
@@ -161,18 +161,18 @@ impl Gate {
         self.shared.changed.notify_all();
     }
 
-    /// The actions that were called so far, such as `DescribeInstances`, in their order; those answered with faults too.
+    /// Returns the actions called so far, such as `DescribeInstances`, in order and including failed calls.
     pub fn actions(&self) -> Vec<String> {
         let calls = self.calls();
         calls.into_iter().map(|call| call.action).collect()
     }
 
-    /// The same with their times.
+    /// Returns the calls so far with their timing.
     pub fn calls(&self) -> Vec<Call> {
         self.shared.state().calls.clone()
     }
 
-    /// How often `action` was called.
+    /// Returns how many times `action` was called.
     pub fn count(&self, action: &str) -> usize {
         let actions = self.actions();
         actions.iter().filter(|called| *called == action).count()
@@ -186,8 +186,8 @@ impl Drop for Gate {
         close_all(&mut state);
         drop(state);
         self.shared.changed.notify_all();
-        if let Some(listening) = self.listening.take() {
-            let _ = listening.join();
+        if let Some(accept_thread) = self.listening.take() {
+            let _ = accept_thread.join();
         }
     }
 }
@@ -197,7 +197,7 @@ impl Shared {
         self.state.lock().expect("mutex should not be poisoned")
     }
 
-    /// Notes a call that came; its number.
+    /// Records a call and returns its index.
     fn note(&self, action: String) -> usize {
         let calls = &mut self.state().calls;
         calls.push(Call {
@@ -208,18 +208,17 @@ impl Shared {
         calls.len() - 1
     }
 
-    fn note_answer(&self, number: usize) {
-        let call = &mut self.state().calls[number];
+    fn note_answer(&self, index: usize) {
+        let call = &mut self.state().calls[index];
         call.answered_after = Some(call.at.elapsed());
     }
 
-    /// The fault of now; one that is [`Fault::Slow`] holds on to the caller, and [`Fault::AssociationsHeld`] to some. None when all is
-    /// over.
+    /// Returns the current fault, blocking while that fault holds the call. Returns `None` once the proxy is stopped.
     fn fault(&self, is_association: bool) -> Option<Fault> {
         let mut state = self.state();
-        let holds =
+        let holds_call =
             |fault| fault == Fault::Slow || (is_association && fault == Fault::AssociationsHeld);
-        while holds(state.fault) && !state.is_over {
+        while holds_call(state.fault) && !state.is_over {
             state = self.changed.wait(state).expect("mutex should not be poisoned");
         }
         (!state.is_over).then_some(state.fault)
@@ -232,16 +231,16 @@ fn close_all(state: &mut State) {
     }
 }
 
-/// Lets in who comes, until all is over. It looks for that itself: the network that it is in may be gone by then, and with it
-/// every way to wake it.
+/// Accepts connections until the proxy is stopped. The loop polls, because its network namespace may be gone by then,
+/// so that no connection could wake it.
 fn accept(listener: &TcpListener, shared: &Arc<Shared>) {
     loop {
-        let came = listener.accept();
+        let accepted = listener.accept();
         let mut state = shared.state();
         if state.is_over {
             return;
         }
-        match came {
+        match accepted {
             Ok(_) if state.fault == Fault::Down => {}
             Ok((connection, _)) => {
                 state.connections.extend(connection.try_clone());
@@ -250,14 +249,14 @@ fn accept(listener: &TcpListener, shared: &Arc<Shared>) {
                 std::thread::spawn(move || serve(connection, &shared));
             }
             Err(_) => {
-                let waited = shared.changed.wait_timeout(state, TICK);
-                drop(waited.expect("mutex should not be poisoned"));
+                let result = shared.changed.wait_timeout(state, TICK);
+                drop(result.expect("mutex should not be poisoned"));
             }
         }
     }
 }
 
-/// Answers the calls of one connection until either side closes it. An error is the other side's closing.
+/// Serves one connection until either side closes it. An error means that the peer closed it.
 fn serve(mut connection: TcpStream, shared: &Shared) -> io::Result<()> {
     connection.set_nonblocking(false)?;
     let mut requests = BufReader::new(connection.try_clone()?);
@@ -265,20 +264,20 @@ fn serve(mut connection: TcpStream, shared: &Shared) -> io::Result<()> {
         let body = String::from_utf8_lossy(&request.body).into_owned();
         let parameter = |name: &str| {
             let mut pairs = body.split('&').filter_map(|pair| pair.split_once('='));
-            pairs.find_map(|(found, value)| (found == name).then(|| value.to_owned()))
+            pairs.find_map(|(key, value)| (key == name).then(|| value.to_owned()))
         };
         let action = parameter("Action").unwrap_or_default();
         let is_auto_scaling = action.contains("AutoScaling");
         let is_assume_role = action == "AssumeRole";
         let is_association = action == "AssociateAddress";
         let signed_at = request.header("x-amz-date").unwrap_or_default();
-        let is_of_today = signed_at.starts_with("20990101T");
+        let has_server_date = signed_at.starts_with("20990101T");
         let authorization = request.header("authorization").unwrap_or_default();
         let is_old_session = authorization.contains("OLDSESSION");
         let is_ec2 = authorization.contains("/ec2/");
-        let call = shared.note(action.clone());
+        let call_index = shared.note(action.clone());
         let is_later_page = parameter("NextToken").is_some();
-        let pass = || http::exchange(shared.behind, &request);
+        let forward = || http::exchange(shared.behind, &request);
         let Some(fault) = shared.fault(is_association) else {
             break;
         };
@@ -286,14 +285,14 @@ fn serve(mut connection: TcpStream, shared: &Shared) -> io::Result<()> {
         match fault {
             Fault::Down => break,
             Fault::HalfPage if is_later_page => {
-                let whole = pass()?;
-                whole.write_part(&mut connection, whole.body.len() / 2)?;
+                let page = forward()?;
+                page.write_part(&mut connection, page.body.len() / 2)?;
                 break;
             }
             Fault::HalfPageUnnoticed if is_later_page => {
-                let whole = pass()?;
-                let half = after_an_instance(&whole.body);
-                whole.write_until_closed(&mut connection, half)?;
+                let page = forward()?;
+                let half = after_an_instance(&page.body);
+                page.write_until_closed(&mut connection, half)?;
                 break;
             }
             Fault::FailingPage if is_later_page => {
@@ -323,33 +322,33 @@ fn serve(mut connection: TcpStream, shared: &Shared) -> io::Result<()> {
             }
             Fault::AutoScalingExpired if is_assume_role => {
                 shared.state().fault = Fault::None;
-                pass()?.write(&mut connection)?;
+                forward()?.write(&mut connection)?;
             }
             Fault::AutoScalingExpired if is_auto_scaling => {
                 other_failure(403, "ExpiredToken").write(&mut connection)?;
             }
             Fault::OtherClock => {
-                let mut said = match is_of_today {
-                    true => pass()?,
+                let mut response = match has_server_date {
+                    true => forward()?,
                     false => failure(401, "AuthFailure"),
                 };
-                said.headers.retain(|header| !header.starts_with("Date:"));
-                said.headers.push(format!("Date: {THERE_IS}"));
-                said.write(&mut connection)?;
+                response.headers.retain(|header| !header.starts_with("Date:"));
+                response.headers.push(format!("Date: {THERE_IS}"));
+                response.write(&mut connection)?;
             }
-            _ => pass()?.write(&mut connection)?,
+            _ => forward()?.write(&mut connection)?,
         }
-        shared.note_answer(call);
+        shared.note_answer(call_index);
     }
     let _ = connection.shutdown(Shutdown::Both);
     Ok(())
 }
 
-/// Where the first instance of a page ends: up to there it is what a shorter page would be.
+/// Returns the offset just past the first instance, so that the truncated body looks like the start of a shorter page.
 fn after_an_instance(body: &[u8]) -> usize {
     let text = String::from_utf8_lossy(body);
-    let end = "</instancesSet>";
-    text.find(end).map_or(body.len() / 2, |at| at + end.len())
+    let end_tag = "</instancesSet>";
+    text.find(end_tag).map_or(body.len() / 2, |index| index + end_tag.len())
 }
 
 fn answer(status: u16, body: &str) -> Message {
@@ -360,7 +359,7 @@ fn answer(status: u16, body: &str) -> Message {
     }
 }
 
-/// As EC2 writes it.
+/// Builds an error response in EC2's format.
 fn failure(status: u16, code: &str) -> Message {
     answer(
         status,
@@ -370,7 +369,7 @@ fn failure(status: u16, code: &str) -> Message {
     )
 }
 
-/// As all others write it.
+/// Builds an error response in the format of the other Query API services.
 fn other_failure(status: u16, code: &str) -> Message {
     let error = format!(
         "<Error><Type>Sender</Type><Code>{code}</Code><Message>as the test wants it</Message></Error>"

@@ -1,13 +1,13 @@
-//! As much of HTTP/1.1 as goes between AWS's SDK and moto.
+//! The subset of HTTP/1.1 that the AWS SDK and moto use.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-/// How long the other side may be silent. moto compiles its routes at its first request.
+/// The read timeout. It is long because moto compiles its routes on the first request.
 const SILENCE: Duration = Duration::from_secs(60);
 
-/// A request or an answer: its first line, its headers as they came, its body.
+/// An HTTP request or response.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Message {
     pub(super) first: String,
@@ -16,15 +16,15 @@ pub(super) struct Message {
 }
 
 impl Message {
-    /// Reads one. None when the other side has closed instead.
-    pub(super) fn read(from: &mut BufReader<TcpStream>) -> io::Result<Option<Self>> {
+    /// Reads a message, or returns `None` if the peer has closed the connection.
+    pub(super) fn read(reader: &mut BufReader<TcpStream>) -> io::Result<Option<Self>> {
         let mut message = Self::default();
-        if from.read_line(&mut message.first)? == 0 {
+        if reader.read_line(&mut message.first)? == 0 {
             return Ok(None);
         }
         loop {
             let mut header = String::new();
-            from.read_line(&mut header)?;
+            reader.read_line(&mut header)?;
             if header.trim_end().is_empty() {
                 break;
             }
@@ -33,59 +33,58 @@ impl Message {
         let length = message.header("content-length");
         let length = length.and_then(|length| length.parse().ok()).unwrap_or(0);
         message.body = vec![0; length];
-        from.read_exact(&mut message.body)?;
+        reader.read_exact(&mut message.body)?;
         Ok(Some(message))
     }
 
-    /// A header's value.
     pub(super) fn header(&self, name: &str) -> Option<&str> {
         self.headers.iter().find_map(|header| {
-            let (found, value) = header.split_once(':')?;
-            found.eq_ignore_ascii_case(name).then(|| value.trim())
+            let (header_name, value) = header.split_once(':')?;
+            header_name.eq_ignore_ascii_case(name).then(|| value.trim())
         })
     }
 
-    /// Writes it, with the length of its body.
-    pub(super) fn write(&self, to: &mut TcpStream) -> io::Result<()> {
-        self.write_part(to, self.body.len())
+    /// Writes the message with a `Content-Length` header.
+    pub(super) fn write(&self, stream: &mut TcpStream) -> io::Result<()> {
+        self.write_part(stream, self.body.len())
     }
 
-    /// Writes it with a part of its body, and the length of all of it.
-    pub(super) fn write_part(&self, to: &mut TcpStream, part: usize) -> io::Result<()> {
+    /// Writes only `body_len` bytes of the body, but announces its full length.
+    pub(super) fn write_part(&self, stream: &mut TcpStream, body_len: usize) -> io::Result<()> {
         let length = format!("Content-Length: {}", self.body.len());
-        self.write_with(to, &length, part)
+        self.write_with(stream, &length, body_len)
     }
 
-    /// Writes it with a part of its body and no length: the body ends where the connection does.
-    pub(super) fn write_until_closed(&self, to: &mut TcpStream, part: usize) -> io::Result<()> {
-        self.write_with(to, "Connection: close", part)
+    /// Writes only `body_len` bytes of the body, with no length, so that closing the connection ends the body.
+    pub(super) fn write_until_closed(&self, stream: &mut TcpStream, body_len: usize) -> io::Result<()> {
+        self.write_with(stream, "Connection: close", body_len)
     }
 
-    fn write_with(&self, to: &mut TcpStream, frame: &str, part: usize) -> io::Result<()> {
+    fn write_with(&self, stream: &mut TcpStream, framing_header: &str, body_len: usize) -> io::Result<()> {
         let mut bytes = format!("{}\r\n", self.first.trim_end());
-        let is_of_a_hop = |header: &&String| {
+        let is_hop_by_hop = |header: &&String| {
             let name = header.split(':').next().unwrap_or_default();
             ["content-length", "connection", "transfer-encoding"]
                 .iter()
                 .any(|hop| name.eq_ignore_ascii_case(hop))
         };
-        for header in self.headers.iter().filter(|header| !is_of_a_hop(header)) {
+        for header in self.headers.iter().filter(|header| !is_hop_by_hop(header)) {
             bytes.push_str(header);
             bytes.push_str("\r\n");
         }
-        bytes.push_str(frame);
+        bytes.push_str(framing_header);
         bytes.push_str("\r\n\r\n");
         let mut bytes = bytes.into_bytes();
-        bytes.extend_from_slice(&self.body[..part]);
-        to.write_all(&bytes)
+        bytes.extend_from_slice(&self.body[..body_len]);
+        stream.write_all(&bytes)
     }
 }
 
-/// Sends `request` over a connection of its own, and reads the answer.
-pub(super) fn exchange(with: SocketAddr, request: &Message) -> io::Result<Message> {
-    let mut stream = TcpStream::connect(with)?;
+/// Sends `request` on a new connection and reads the response.
+pub(super) fn exchange(server: SocketAddr, request: &Message) -> io::Result<Message> {
+    let mut stream = TcpStream::connect(server)?;
     stream.set_read_timeout(Some(SILENCE))?;
     request.write(&mut stream)?;
-    let answer = Message::read(&mut BufReader::new(stream))?;
-    answer.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+    let response = Message::read(&mut BufReader::new(stream))?;
+    response.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
 }

@@ -1,4 +1,4 @@
-//! More instances than moto can list in good time: its own answer for one, written many times over.
+//! Lists more instances than moto can in reasonable time, by replicating moto's response for one instance.
 
 use std::io::{self, BufReader};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -10,44 +10,43 @@ use std::thread::JoinHandle;
 use super::http::Message;
 use super::moto::texts;
 
-/// Instances on one page.
 const PAGE: usize = 1000;
 
-/// What answers every call as `DescribeInstances` answers a client that asks for a thousand at a time. It goes when it is
-/// dropped.
+/// A server that responds to every call with a `DescribeInstances` page of up to 1,000 instances. It stops on drop.
 #[derive(Debug)]
 pub struct ManyInstances {
     address: SocketAddr,
     bytes: usize,
-    /// Goes first, which ends the listening.
+    /// Dropping this sender stops the listener.
     open: Option<Sender<()>>,
     listening: Option<JoinHandle<()>>,
 }
 
 impl ManyInstances {
-    /// `count` instances, each like the first one in `pattern`, an answer of moto's; but with ids, reservations and private
-    /// addresses of their own.
+    /// Starts a server with `count` copies of the instance in `template`, a response from moto. Each copy has its own
+    /// instance ID, reservation ID and private address.
     ///
     /// # Panics
-    /// When there is no port, or no instance in `pattern`.
-    pub fn start(count: usize, pattern: &str) -> Self {
-        let pages = pages(count, pattern);
+    /// Panics if no port can be bound or `template` contains no instance.
+    pub fn start(count: usize, template: &str) -> Self {
+        let pages = pages(count, template);
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("an ephemeral port should be free");
         let address = listener.local_addr().expect("listener should have a local address");
-        let bytes = pages.iter().map(String::len).sum();
+        let total_bytes = pages.iter().map(String::len).sum();
         let pages = Arc::new(pages);
-        let is_over = Arc::new(AtomicBool::new(false));
-        let (open, ended) = mpsc::channel::<()>();
-        let ends = is_over.clone();
-        // Who drops this may be in another network than it is.
+        let is_stopped = Arc::new(AtomicBool::new(false));
+        let (shutdown, shutdown_receiver) = mpsc::channel::<()>();
+        let stop_flag = is_stopped.clone();
+        // Wake the listener from this thread, because the thread that drops the server may be in another network
+        // namespace.
         std::thread::spawn(move || {
-            let _ = ended.recv();
-            ends.store(true, Ordering::Relaxed);
+            let _ = shutdown_receiver.recv();
+            stop_flag.store(true, Ordering::Relaxed);
             TcpStream::connect(address)
         });
-        let listening = std::thread::spawn(move || {
+        let accept_thread = std::thread::spawn(move || {
             for connection in listener.incoming().flatten() {
-                if is_over.load(Ordering::Relaxed) {
+                if is_stopped.load(Ordering::Relaxed) {
                     return;
                 }
                 let pages = pages.clone();
@@ -56,18 +55,17 @@ impl ManyInstances {
         });
         Self {
             address,
-            bytes,
-            open: Some(open),
-            listening: Some(listening),
+            bytes: total_bytes,
+            open: Some(shutdown),
+            listening: Some(accept_thread),
         }
     }
 
-    /// Where it listens.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// The length of all pages together.
+    /// Returns the combined size of all pages.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -76,13 +74,13 @@ impl ManyInstances {
 impl Drop for ManyInstances {
     fn drop(&mut self) {
         drop(self.open.take());
-        if let Some(listening) = self.listening.take() {
-            let _ = listening.join();
+        if let Some(accept_thread) = self.listening.take() {
+            let _ = accept_thread.join();
         }
     }
 }
 
-/// Answers until the other side closes. An error is its closing too.
+/// Serves one connection until the peer closes it, which may also surface as an error.
 fn serve(mut connection: TcpStream, pages: &[String]) -> io::Result<()> {
     let mut requests = BufReader::new(connection.try_clone()?);
     while let Some(request) = Message::read(&mut requests)? {
@@ -92,28 +90,28 @@ fn serve(mut connection: TcpStream, pages: &[String]) -> io::Result<()> {
             .find_map(|pair| pair.strip_prefix("NextToken=page"));
         let page = token.and_then(|number| number.parse().ok()).unwrap_or(0);
         let page: &String = pages.get(page).ok_or(io::ErrorKind::InvalidInput)?;
-        let answer = Message {
+        let response = Message {
             first: "HTTP/1.1 200 OK".to_owned(),
             headers: vec!["Content-Type: text/xml".to_owned()],
             body: page.clone().into_bytes(),
         };
-        answer.write(&mut connection)?;
+        response.write(&mut connection)?;
     }
     Ok(())
 }
 
-fn pages(count: usize, pattern: &str) -> Vec<String> {
-    let (before, rest) = pattern.split_once("<reservationSet>").expect("response should be valid");
+fn pages(count: usize, template: &str) -> Vec<String> {
+    let (before, rest) = template.split_once("<reservationSet>").expect("response should be valid");
     let (reservations, after) = rest.split_once("</reservationSet>").expect("response should be complete");
     let first = |name: &str| {
-        let mut found = texts(reservations, name).into_iter();
-        found
+        let mut elements = texts(reservations, name).into_iter();
+        elements
             .next()
-            .unwrap_or_else(|| panic!("no {name} in {pattern}"))
+            .unwrap_or_else(|| panic!("no {name} in {template}"))
     };
-    let known = ["instanceId", "reservationId", "privateIpAddress"].map(first);
-    let [instance, reservation, address] = known.each_ref().map(String::as_str);
-    let numbered = |number: usize| {
+    let originals = ["instanceId", "reservationId", "privateIpAddress"].map(first);
+    let [instance, reservation, address] = originals.each_ref().map(String::as_str);
+    let render_instance = |number: usize| {
         let [_, high, middle, low] = u32::try_from(number).expect("instance number should fit in u32").to_be_bytes();
         reservations
             .replace(instance, &format!("i-{number:017x}"))
@@ -121,10 +119,10 @@ fn pages(count: usize, pattern: &str) -> Vec<String> {
             .replace(address, &format!("10.{}.{middle}.{low}", 100 + high))
     };
     let numbers: Vec<_> = (1..=count).collect();
-    let last = count.div_ceil(PAGE);
-    let page = |(number, some): (usize, &[usize])| {
-        let items: String = some.iter().map(|number| numbered(*number)).collect();
-        let next = match number == last {
+    let last_page = count.div_ceil(PAGE);
+    let page = |(number, chunk): (usize, &[usize])| {
+        let items: String = chunk.iter().map(|number| render_instance(*number)).collect();
+        let next = match number == last_page {
             true => String::new(),
             false => format!("<nextToken>page{number}</nextToken>"),
         };

@@ -1,4 +1,4 @@
-//! EC2's instance metadata service, version 2, as machines of a fleet reach it.
+//! A mock of the EC2 instance metadata service (IMDSv2).
 
 use std::collections::BTreeMap;
 use std::io::{self, BufReader};
@@ -7,10 +7,10 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use super::http::Message;
 
-/// The token of every session.
+/// The token issued for every session.
 const TOKEN: &str = "a-token-of-the-tests";
 
-/// The service: what it says depends on who asks. Its threads end with the program.
+/// A metadata service whose responses depend on the client's address. Its threads run until the process exits.
 #[derive(Debug, Clone)]
 pub struct InstanceMetadata {
     told: Arc<Mutex<BTreeMap<(IpAddr, String), String>>>,
@@ -18,75 +18,75 @@ pub struct InstanceMetadata {
 }
 
 impl InstanceMetadata {
-    /// A door, still closed, in the network of who asks for it.
+    /// Binds a listener for [`Self::serve`] in the calling thread's network namespace.
     ///
     /// # Panics
-    /// When `address` is none of this place.
+    /// Panics if `address` is not local.
     pub fn door_at(address: IpAddr) -> TcpListener {
         TcpListener::bind((address, 0)).expect("an ephemeral port should be free")
     }
 
-    /// One behind `door`, a listener in the network of who will ask.
+    /// Starts serving on `listener`.
     ///
     /// # Panics
-    /// When that is no listener any more.
-    pub fn open(door: TcpListener) -> Self {
-        let address = door.local_addr().expect("listener should have a local address");
-        let told = Arc::default();
+    /// Panics if the listener has no local address.
+    pub fn open(listener: TcpListener) -> Self {
+        let address = listener.local_addr().expect("listener should have a local address");
+        let values = Arc::default();
         let service = Self {
-            told: Arc::clone(&told),
+            told: Arc::clone(&values),
             endpoint: format!("http://{address}"),
         };
         std::thread::spawn(move || {
-            for connection in door.incoming().flatten() {
-                let told = Arc::clone(&told);
-                std::thread::spawn(move || serve(connection, &told));
+            for connection in listener.incoming().flatten() {
+                let values = Arc::clone(&values);
+                std::thread::spawn(move || serve(connection, &values));
             }
         });
         service
     }
 
-    /// What `AWS_EC2_METADATA_SERVICE_ENDPOINT` should be.
+    /// Returns the value for `AWS_EC2_METADATA_SERVICE_ENDPOINT`.
     pub fn endpoint(&self) -> String {
         self.endpoint.clone()
     }
 
-    /// Tells the machine at `from` that it has `value` in the category `category`, such as `public-ipv4`.
-    pub fn tell(&self, from: impl Into<IpAddr>, category: &str, value: &str) {
-        let key = (from.into(), category.to_owned());
+    /// Sets the value of `category`, such as `public-ipv4`, for the machine at `client`.
+    pub fn tell(&self, client: impl Into<IpAddr>, category: &str, value: &str) {
+        let key = (client.into(), category.to_owned());
         told(&self.told).insert(key, value.to_owned());
     }
 
-    /// The machine at `from` has no `category` any more.
-    pub fn forget(&self, from: impl Into<IpAddr>, category: &str) {
-        told(&self.told).remove(&(from.into(), category.to_owned()));
+    /// Removes `category` for the machine at `client`.
+    pub fn forget(&self, client: impl Into<IpAddr>, category: &str) {
+        told(&self.told).remove(&(client.into(), category.to_owned()));
     }
 }
 
 type Told = BTreeMap<(IpAddr, String), String>;
 
-fn told(told: &Mutex<Told>) -> MutexGuard<'_, Told> {
-    told.lock().expect("mutex should not be poisoned")
+fn told(values: &Mutex<Told>) -> MutexGuard<'_, Told> {
+    values.lock().expect("mutex should not be poisoned")
 }
 
-/// Answers the questions of one connection (Amazon EC2 User Guide, "Use the Instance Metadata Service to access instance
-/// metadata"): a token for a `PUT`, and categories for a `GET` that carries it.
-fn serve(mut connection: TcpStream, known: &Mutex<Told>) -> io::Result<()> {
-    let from = connection.peer_addr()?.ip();
+/// Serves one connection: a `PUT` returns a token, and a `GET` with that token returns a category (Amazon EC2 User
+/// Guide, "Use the Instance Metadata Service to access instance metadata").
+fn serve(mut connection: TcpStream, values: &Mutex<Told>) -> io::Result<()> {
+    let client = connection.peer_addr()?.ip();
     let mut requests = BufReader::new(connection.try_clone()?);
     while let Some(request) = Message::read(&mut requests)? {
-        let mut words = request.first.split(' ');
-        let (method, path) = (words.next(), words.next().unwrap_or_default());
+        let mut tokens = request.first.split(' ');
+        let (method, path) = (tokens.next(), tokens.next().unwrap_or_default());
         let has_token = request.header("x-aws-ec2-metadata-token") == Some(TOKEN);
         let category = path.strip_prefix("/latest/meta-data/").unwrap_or_default();
-        let value = told(known).get(&(from, category.to_owned())).cloned();
-        let answer = match (method, value) {
+        let value = told(values).get(&(client, category.to_owned())).cloned();
+        let response = match (method, value) {
             (Some("PUT"), _) if path == "/latest/api/token" => answer(200, TOKEN),
             (Some("GET"), _) if !has_token => answer(401, ""),
             (Some("GET"), Some(value)) => answer(200, &value),
             _ => answer(404, ""),
         };
-        answer.write(&mut connection)?;
+        response.write(&mut connection)?;
     }
     Ok(())
 }

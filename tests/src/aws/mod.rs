@@ -1,13 +1,14 @@
-//! AWS as tests need it: EC2, Auto Scaling and STS of moto, with faults of the wire in front of it.
+//! Mock AWS services based on moto, with a proxy that injects faults.
 //!
-//! Nothing but the standard library is used, so that tests of other packages can have these files by `#[path]`.
+//! These files depend only on `std`, so that tests of other crates can include them with `#[path]`.
 //!
-//! - [`Moto`]: the program, with the calls that make and change what it holds.
-//! - [`Gate`]: what stands between it and who asks, and fails as told.
-//! - [`Cloud`]: both, and the few words that most tests need.
-//! - [`Dns`]: Route53 behind a gate. [`Witness`]: who wrote there, and in which order.
-//! - [`InstanceMetadata`]: what machines are told of their addresses.
-//! - [`ManyInstances`]: more of them than moto can list in good time.
+//! - [`Moto`]: the moto process, and raw API calls to it.
+//! - [`FaultProxy`]: a proxy in front of moto that records calls and injects faults.
+//! - [`MockAws`]: EC2, Auto Scaling and STS behind such a proxy, with helpers for common operations.
+//! - [`MockRoute53`]: Route 53 behind such a proxy.
+//! - [`Route53Recorder`]: a proxy that records the sender and order of Route 53 changes.
+//! - [`InstanceMetadata`]: the EC2 instance metadata service.
+//! - [`BulkInstanceServer`]: lists more instances than moto can in reasonable time.
 
 mod cloud;
 mod elastic;

@@ -1,4 +1,4 @@
-//! moto as a program of a test's own, and the calls that make and change what it holds.
+//! Runs a moto server for one test, and sends raw API calls to it.
 
 use std::env;
 use std::io::{BufRead, BufReader};
@@ -8,11 +8,11 @@ use std::process::{Child, Command, Stdio};
 
 use super::http::{self, Message};
 
-/// Who calls without a role: any key of this length is one of moto's first account.
+/// The access key ID for calls without a role. moto maps any key of this length to its default account.
 pub const KEY: &str = "AKIAHAFLEETTESTS0000";
 
-/// moto's server by the script whose path is given, for as long as somebody holds the other end of its standard input: a test that
-/// is killed leaves none.
+/// A Python wrapper that runs the given server script until its standard input closes, so that a killed test leaves no
+/// server behind.
 const SERVER: &str = "\
 import os, runpy, sys, threading
 threading.Thread(target=lambda: (sys.stdin.read(), os._exit(0)), daemon=True).start()
@@ -21,7 +21,7 @@ sys.argv = [script, '-H', '127.0.0.1', '-p', '0']
 runpy.run_path(script, run_name='__main__')
 ";
 
-/// A running moto. It goes when it is dropped.
+/// A running moto server, which is killed on drop.
 #[derive(Debug)]
 pub struct Moto {
     child: Child,
@@ -29,11 +29,13 @@ pub struct Moto {
 }
 
 impl Moto {
-    /// Starts one on a port that the system chooses, and waits until it listens. Its Route53 applies batches wholly or not at all,
-    /// and refuses what AWS refuses; moto itself does not. `settings` are the environment of `strict_moto_server.py`.
+    /// Starts moto on an ephemeral port and waits until it listens.
+    ///
+    /// Unlike stock moto, its Route 53 applies batches atomically and rejects what AWS rejects. `settings` is the
+    /// environment of `strict_moto_server.py`.
     ///
     /// # Panics
-    /// When there is no Python with moto, with the way to get one; or when it does not start.
+    /// Panics, with installation instructions, if moto is missing or fails to start.
     pub fn start(settings: &[(&str, &str)]) -> Self {
         let script = in_repository("tests/python/strict_moto_server.py").expect("strict_moto_server.py should exist");
         let mut command = Command::new(python());
@@ -50,40 +52,39 @@ impl Moto {
             .stderr(Stdio::piped())
             .spawn()
             .unwrap_or_else(|error| panic!("{}: {error}", python.to_string_lossy()));
-        let mut words = BufReader::new(child.stderr.take().expect("stderr should be piped"));
-        let mut said = String::new();
+        let mut stderr = BufReader::new(child.stderr.take().expect("stderr should be piped"));
+        let mut output = String::new();
         let address = loop {
             let mut line = String::new();
-            let length = words.read_line(&mut line).expect("moto's output should be UTF-8");
+            let length = stderr.read_line(&mut line).expect("moto's output should be UTF-8");
             assert!(
                 length > 0,
-                "moto did not start with {} (`make test-tools` installs it):\n{said}",
+                "moto did not start with {} (`make test-tools` installs it):\n{output}",
                 python.to_string_lossy()
             );
             if let Some((_, address)) = line.split_once("Running on http://") {
                 break address.trim().parse().expect("moto should print a valid address");
             }
-            said.push_str(&line);
+            output.push_str(&line);
         };
-        // It goes on to say a line for each request, and would stop when nobody takes them.
-        std::thread::spawn(move || std::io::copy(&mut words, &mut std::io::sink()));
+        // moto logs each request and would block on a full pipe.
+        std::thread::spawn(move || std::io::copy(&mut stderr, &mut std::io::sink()));
         Self { child, address }
     }
 
-    /// Where it listens.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Calls an API of AWS's query protocol in the first account, and gives the answer's XML.
+    /// Calls an AWS Query API in the default account and returns the XML response.
     ///
     /// # Panics
-    /// When moto refuses the call.
+    /// Panics if moto rejects the call.
     pub fn call(&self, region: &str, service: &str, parameters: &[(&str, &str)]) -> String {
         self.call_as(KEY, region, service, parameters)
     }
 
-    /// The same as who has the access key `key`, such as one that AssumeRole gave.
+    /// Like [`Self::call`], but with the access key `key`, such as one from `AssumeRole`.
     pub fn call_as(
         &self,
         key: &str,
@@ -97,8 +98,8 @@ impl Moto {
             _ => "2011-06-15",
         };
         let version = ("Version", version);
-        let all = parameters.iter().chain([&version]);
-        let form: Vec<_> = all
+        let all_parameters = parameters.iter().chain([&version]);
+        let form: Vec<_> = all_parameters
             .map(|(name, value)| format!("{name}={}", encoded(value)))
             .collect();
         let scope = format!("{key}/20260101/{region}/{service}/aws4_request");
@@ -113,9 +114,9 @@ impl Moto {
             ],
             body: form.join("&").into_bytes(),
         };
-        let answer = http::exchange(self.address, &request).expect("moto should respond");
-        let body = String::from_utf8_lossy(&answer.body).into_owned();
-        assert!(answer.first.contains(" 200 "), "{parameters:?}: {body}");
+        let response = http::exchange(self.address, &request).expect("moto should respond");
+        let body = String::from_utf8_lossy(&response.body).into_owned();
+        assert!(response.first.contains(" 200 "), "{parameters:?}: {body}");
         body
     }
 }
@@ -127,7 +128,7 @@ impl Drop for Moto {
     }
 }
 
-/// The texts of all elements `name` in `xml`, in their order.
+/// Returns the text of each element called `name` in `xml`, in order.
 pub(super) fn texts(xml: &str, name: &str) -> Vec<String> {
     let (open, close) = (format!("<{name}>"), format!("</{name}>"));
     xml.split(&open)
@@ -137,26 +138,26 @@ pub(super) fn texts(xml: &str, name: &str) -> Vec<String> {
 }
 
 fn encoded(text: &str) -> String {
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.~".contains(&byte);
+    let is_unreserved = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.~".contains(&byte);
     text.bytes()
-        .map(|byte| match plain(byte) {
+        .map(|byte| match is_unreserved(byte) {
             true => char::from(byte).to_string(),
             false => format!("%{byte:02X}"),
         })
         .collect()
 }
 
-/// The interpreter that has moto: `HAFLEET_PYTHON`, the repository's own environment, or any.
+/// Returns the Python interpreter with moto: `HAFLEET_PYTHON`, the repository's virtual environment, or `python3`.
 fn python() -> PathBuf {
-    let given = env::var_os("HAFLEET_PYTHON").map(PathBuf::from);
-    given
+    let configured = env::var_os("HAFLEET_PYTHON").map(PathBuf::from);
+    configured
         .or_else(|| in_repository(".tools/venv/bin/python"))
         .unwrap_or_else(|| "python3".into())
 }
 
-/// A file of the repository, from whichever package's tests are running.
+/// Finds a file by its path from the repository root, whichever crate includes this module.
 fn in_repository(path: &str) -> Option<PathBuf> {
     let roots = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
-    let mut found = roots.map(|root| root.join(path));
-    found.find(|found| found.is_file())
+    let mut candidates = roots.map(|root| root.join(path));
+    candidates.find(|candidate| candidate.is_file())
 }

@@ -1,4 +1,4 @@
-//! Route53 of a test's own: strict, behind a gate, with the few calls that tests need past it.
+//! A strict mock of Route 53 behind a fault proxy, with helpers to inspect and modify zones.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -8,86 +8,83 @@ use super::gate::{Fault, Gate};
 use super::http::{self, Message};
 use super::moto::{KEY, Moto, texts};
 
-/// Route53 at [`Dns::endpoint`]. What tests do to it goes past the gate.
+/// A mock Route 53 at [`MockRoute53::endpoint`]. The helper methods bypass the fault proxy.
 #[derive(Debug)]
 pub struct Dns {
     moto: Arc<Moto>,
     gate: Gate,
 }
 
-/// One set of records, as it is in its zone.
+/// A resource record set in a hosted zone.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Set {
-    /// Its name, with the dot at its end.
+    /// The name, with a trailing dot.
     pub name: String,
-    /// Its type.
     pub kind: String,
-    /// What tells it apart; empty where it is the only one.
+    /// The `SetIdentifier`, which is empty with simple routing.
     pub identifier: String,
-    /// Its weight, if it has one.
     pub weight: Option<u8>,
-    /// Its values.
     pub values: Vec<String>,
 }
 
 impl Dns {
-    /// Starts one without zones, to be reached at `address`.
+    /// Starts the service on `address`, with no zones.
     ///
     /// # Panics
-    /// When it does not start, or that is no address of this place.
+    /// Panics if moto fails to start or `address` is not local.
     pub fn start_at(address: IpAddr) -> Self {
         Self::start_with(address, &[])
     }
 
-    /// The same with `settings` of `strict_moto_server.py`.
+    /// Like [`Self::start_at`], with `settings` as the environment of `strict_moto_server.py`.
     ///
     /// # Panics
-    /// As [`Dns::start_at`].
+    /// Panics if moto fails to start or `address` is not local.
     pub fn start_with(address: IpAddr, settings: &[(&str, &str)]) -> Self {
         let moto = Arc::new(Moto::start(settings));
-        let gate = Gate::at(address, moto.address());
-        Self { moto, gate }
+        let proxy = Gate::at(address, moto.address());
+        Self { moto, gate: proxy }
     }
 
     /// Returns the Route 53 service of a moto that is already running.
     pub(super) fn of(moto: Arc<Moto>) -> Self {
-        let gate = Gate::before(moto.address());
-        Self { moto, gate }
+        let proxy = Gate::before(moto.address());
+        Self { moto, gate: proxy }
     }
 
-    /// What `AWS_ENDPOINT_URL` should be.
+    /// Returns the value for `AWS_ENDPOINT_URL`.
     pub fn endpoint(&self) -> String {
         self.gate.endpoint()
     }
 
-    /// From now on nothing is reached.
+    /// Makes the endpoint unreachable.
     pub fn break_down(&self) {
         self.gate.set(Fault::Down);
     }
 
-    /// From now on all is well.
+    /// Clears any injected fault.
     pub fn mend(&self) {
         self.gate.set(Fault::None);
     }
 
-    /// Makes a zone; its id.
+    /// Creates a hosted zone and returns its ID.
     ///
     /// # Panics
-    /// When it is refused.
+    /// Panics if the call is rejected.
     pub fn add_zone(&self, name: &str) -> String {
         let body = format!(
             "<CreateHostedZoneRequest><Name>{name}</Name><CallerReference>{name}</CallerReference></CreateHostedZoneRequest>"
         );
-        let answer = self.call("POST", "/2013-04-01/hostedzone", &body);
-        let id = texts(&answer, "Id").into_iter().next();
-        let id = id.unwrap_or_else(|| panic!("no id in {answer}"));
+        let response = self.call("POST", "/2013-04-01/hostedzone", &body);
+        let id = texts(&response, "Id").into_iter().next();
+        let id = id.unwrap_or_else(|| panic!("no id in {response}"));
         id.trim_start_matches("/hostedzone/").to_owned()
     }
 
-    /// Makes an A record, as somebody else would.
+    /// Creates an A record that the fleet does not own.
     ///
     /// # Panics
-    /// When it is refused.
+    /// Panics if the call is rejected.
     pub fn add(&self, zone: &str, name: &str, value: &str) {
         let body = format!(
             "<ChangeResourceRecordSetsRequest><ChangeBatch><Changes><Change><Action>CREATE</Action><ResourceRecordSet>\
@@ -99,18 +96,18 @@ impl Dns {
         self.call("POST", &path, &body);
     }
 
-    /// Puts `after` in the place of the ownership record's value of a name, whatever that is, as another leader would.
+    /// Replaces the value of the ownership record of `name` with the result of `rewrite`, as another leader would.
     ///
     /// # Panics
-    /// When there is none, or it is refused.
-    pub fn rewrite_ownership(&self, zone: &str, name: &str, after: impl Fn(&str) -> String) {
+    /// Panics if there is no ownership record or the call is rejected.
+    pub fn rewrite_ownership(&self, zone: &str, name: &str, rewrite: impl Fn(&str) -> String) {
         let record = format!("_hafleet.{name}.");
         let sets = self.sets(zone).into_iter();
         let mut values = sets
             .filter(|set| set.kind == "TXT" && set.name == record)
             .flat_map(|set| set.values);
-        let before = values.next().expect("name should have an ownership record");
-        let before = before.replace("&quot;", "\"");
+        let old_value = values.next().expect("name should have an ownership record");
+        let old_value = old_value.replace("&quot;", "\"");
         let change = |action: &str, value: &str| {
             let value = value.replace('"', "&quot;");
             format!(
@@ -119,7 +116,7 @@ impl Dns {
                  </ResourceRecordSet></Change>"
             )
         };
-        let changes = change("DELETE", &before) + &change("CREATE", &after(&before));
+        let changes = change("DELETE", &old_value) + &change("CREATE", &rewrite(&old_value));
         let body = format!(
             "<ChangeResourceRecordSetsRequest><ChangeBatch><Changes>{changes}</Changes></ChangeBatch>\
              </ChangeResourceRecordSetsRequest>"
@@ -131,14 +128,14 @@ impl Dns {
         );
     }
 
-    /// All sets of a zone but those that every zone has.
+    /// Returns all record sets of a zone except NS and SOA.
     ///
     /// # Panics
-    /// When it does not answer.
+    /// Panics if the call fails.
     pub fn sets(&self, zone: &str) -> Vec<Set> {
         let path = format!("/2013-04-01/hostedzone/{zone}/rrset");
-        let answer = self.call("GET", &path, "");
-        let sets = texts(&answer, "ResourceRecordSet");
+        let response = self.call("GET", &path, "");
+        let sets = texts(&response, "ResourceRecordSet");
         let sets = sets.iter().map(|set| {
             let first = |name: &str| texts(set, name).into_iter().next();
             Set {
@@ -153,7 +150,7 @@ impl Dns {
             .collect()
     }
 
-    /// The addresses of a name, sorted.
+    /// Returns the sorted A records of `name`.
     pub fn addresses(&self, zone: &str, name: &str) -> Vec<String> {
         let sets = self.sets(zone).into_iter();
         let sets = sets.filter(|set| set.kind == "A" && set.name == format!("{name}."));
@@ -162,7 +159,8 @@ impl Dns {
         values
     }
 
-    /// What the ownership record of a name says: `term`, `leader` and so on; nothing if there is none.
+    /// Returns the fields of the ownership record of `name`, such as `term` and `leader`. The map is empty if there is
+    /// no such record.
     pub fn ownership(&self, zone: &str, name: &str) -> BTreeMap<String, String> {
         let record = format!("_hafleet.{name}.");
         let sets = self.sets(zone).into_iter();
@@ -171,9 +169,9 @@ impl Dns {
             .find_map(|set| set.values.into_iter().next())
             .unwrap_or_default()
             .replace("&quot;", "\"");
-        let words = value.trim_matches('"').split(',');
-        words
-            .filter_map(|word| word.split_once('='))
+        let fields = value.trim_matches('"').split(',');
+        fields
+            .filter_map(|field| field.split_once('='))
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
             .collect()
     }
@@ -191,12 +189,12 @@ impl Dns {
             ],
             body: body.as_bytes().to_vec(),
         };
-        let answer = http::exchange(self.moto.address(), &request).expect("Route 53 should respond");
-        let text = String::from_utf8_lossy(&answer.body).into_owned();
-        let is_done = [" 200 ", " 201 "]
+        let response = http::exchange(self.moto.address(), &request).expect("Route 53 should respond");
+        let text = String::from_utf8_lossy(&response.body).into_owned();
+        let is_success = [" 200 ", " 201 "]
             .iter()
-            .any(|code| answer.first.contains(code));
-        assert!(is_done, "{path}: {}: {text}", answer.first);
+            .any(|code| response.first.contains(code));
+        assert!(is_success, "{path}: {}: {text}", response.first);
         text
     }
 }

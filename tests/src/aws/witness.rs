@@ -1,7 +1,8 @@
-//! What stands before Route53, sees each batch, and knows in which order they were applied and whose they were.
+//! A proxy in front of Route 53 that records each change batch, its sender, and the order in which batches were
+//! applied.
 //!
-//! Batches pass one at a time, so that the order here is the server's. Each call is let through, kept out or held by the
-//! address that it comes from.
+//! Batches are forwarded one at a time, so the recorded order is the server's order. Calls can be forwarded, dropped or
+//! held depending on their source address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufReader};
@@ -12,47 +13,43 @@ use std::time::{Duration, Instant};
 use super::http::{self, Message};
 use super::moto::texts;
 
-/// How often a door looks whether it is over.
+/// How often a listener polls for connections and for shutdown.
 const TICK: Duration = Duration::from_millis(10);
 
-/// What becomes of the calls from one address.
+/// How the recorder handles calls from one address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Passage {
-    /// They pass.
+    /// Calls are forwarded.
     Open,
-    /// Their connections are closed as they come.
+    /// Connections are closed without a response.
     Closed,
-    /// Batches wait before the server until the passage is another, also when who sent them is no more.
+    /// Change batches are held until the mode changes, even if their sender has exited.
     BatchesHeld,
 }
 
-/// A batch that came to the server, and its answer.
+/// A change batch that reached the server, and its result.
 #[derive(Debug, Clone)]
 pub struct Batch {
-    /// Where it came from.
     pub from: IpAddr,
-    /// When its answer had come.
+    /// The time at which the server responded.
     pub answered: Instant,
-    /// Whether it was applied. If not, nothing of it was.
+    /// Whether the server applied the batch, which is atomic.
     pub is_applied: bool,
-    /// What it is about.
     pub changes: Vec<Changed>,
 }
 
-/// One change of a batch.
+/// One change in a batch.
 #[derive(Debug, Clone)]
 pub struct Changed {
     /// `CREATE`, `DELETE` or `UPSERT`.
     pub action: String,
-    /// The set's name, without the dot at its end.
+    /// The name of the record set, without the trailing dot.
     pub name: String,
-    /// The set's type.
     pub kind: String,
-    /// The set's values.
     pub values: Vec<String>,
 }
 
-/// The witness. Its doors close when it is dropped.
+/// A recording proxy. Its listeners close on drop.
 #[derive(Debug)]
 pub struct Witness {
     shared: Arc<Shared>,
@@ -61,7 +58,7 @@ pub struct Witness {
 #[derive(Debug)]
 struct Shared {
     behind: SocketAddr,
-    /// Held while a batch is at the server.
+    /// Locked while a batch is in flight to the server.
     batches: Mutex<Vec<Batch>>,
     state: Mutex<State>,
     changed: Condvar,
@@ -70,19 +67,19 @@ struct Shared {
 #[derive(Debug)]
 struct State {
     passages: BTreeMap<IpAddr, Passage>,
-    /// Whose batches are held now.
+    /// The senders whose batches are currently held.
     held: Vec<IpAddr>,
     calls: usize,
     is_over: bool,
 }
 
 impl Witness {
-    /// One before the server at `endpoint`, without doors.
+    /// Creates a recorder for the server at `endpoint`, with no listeners yet.
     ///
     /// # Panics
-    /// When that is no endpoint of a test's own.
+    /// Panics if `endpoint` is not `http://IP:PORT`.
     pub fn before(endpoint: &str) -> Self {
-        let behind = endpoint.trim_start_matches("http://").parse();
+        let upstream = endpoint.trim_start_matches("http://").parse();
         let state = State {
             passages: BTreeMap::new(),
             held: Vec::new(),
@@ -90,7 +87,7 @@ impl Witness {
             is_over: false,
         };
         let shared = Shared {
-            behind: behind.expect("address should be IP:PORT"),
+            behind: upstream.expect("address should be IP:PORT"),
             batches: Mutex::default(),
             state: Mutex::new(state),
             changed: Condvar::new(),
@@ -100,10 +97,11 @@ impl Witness {
         }
     }
 
-    /// A door, still closed, in the network of who asks for it: at `address`, on a port that the system chooses.
+    /// Binds a listener for [`Self::serve`] on an ephemeral port of `address`, in the calling thread's network
+    /// namespace.
     ///
     /// # Panics
-    /// When that is no address of this place.
+    /// Panics if `address` is not local.
     pub fn door_at(address: IpAddr) -> TcpListener {
         let listener = TcpListener::bind((address, 0)).expect("an ephemeral port should be free");
         listener
@@ -112,79 +110,81 @@ impl Witness {
         listener
     }
 
-    /// Lets in who comes to the door; what `AWS_ENDPOINT_URL` should be there. The server is asked from the network of who
-    /// opens it.
+    /// Starts accepting connections on `listener`, and returns the value for `AWS_ENDPOINT_URL`. Upstream connections
+    /// originate in the calling thread's network namespace.
     ///
     /// # Panics
-    /// When it is no door any more.
-    pub fn open(&self, door: TcpListener) -> String {
-        let address = door.local_addr().expect("listener should have a local address");
+    /// Panics if the listener has no local address.
+    pub fn open(&self, listener: TcpListener) -> String {
+        let address = listener.local_addr().expect("listener should have a local address");
         let shared = Arc::clone(&self.shared);
-        std::thread::spawn(move || accept(&door, &shared));
+        std::thread::spawn(move || accept(&listener, &shared));
         format!("http://{address}")
     }
 
-    /// What becomes of calls from `address` from now on, also of those that are held.
-    pub fn set(&self, address: impl Into<IpAddr>, passage: Passage) {
-        let passages = &mut self.shared.state().passages;
-        passages.insert(address.into(), passage);
+    /// Sets the mode for future calls from `address` and for calls that are being held.
+    pub fn set(&self, address: impl Into<IpAddr>, mode: Passage) {
+        let modes = &mut self.shared.state().passages;
+        modes.insert(address.into(), mode);
         self.shared.changed.notify_all();
     }
 
-    /// How many calls came, of any kind.
+    /// Returns the number of calls of any kind.
     pub fn calls(&self) -> usize {
         self.shared.state().calls
     }
 
-    /// The last batch that was applied.
     pub fn last(&self) -> Option<Batch> {
         let mut batches = self.batches().into_iter().rev();
         batches.find(|batch| batch.is_applied)
     }
 
-    /// Whether a batch from `address` is held.
+    /// Returns whether a batch from `address` is being held.
     pub fn holds(&self, address: impl Into<IpAddr>) -> bool {
         self.shared.state().held.contains(&address.into())
     }
 
-    /// All batches that came to the server, in their order.
+    /// Returns all batches that reached the server, in order.
     pub fn batches(&self) -> Vec<Batch> {
         self.shared.batches().clone()
     }
 
-    /// Asserts that no write of a superseded leader was applied: at each name the term never became lower, nobody else wrote in
-    /// the same term, each write replaced the very one before it, and none had a value that had been there. And that nothing was
-    /// changed without that.
+    /// Asserts that no write of a superseded leader was applied. For each name:
+    ///
+    /// - Every batch that changes the name also changes its ownership record.
+    /// - Each write replaces exactly the previous ownership value.
+    /// - The term never decreases, and each term has only one writer.
+    /// - No ownership value is reused.
     #[track_caller]
     pub fn assert_fenced(&self) {
         let batches = self.batches();
-        let mut last: BTreeMap<&str, &str> = BTreeMap::new();
-        let mut used = BTreeSet::new();
+        let mut current: BTreeMap<&str, &str> = BTreeMap::new();
+        let mut seen_values = BTreeSet::new();
         for batch in batches.iter().filter(|batch| batch.is_applied) {
-            let owned = |action: &str, name: &str| {
+            let ownership_value = |action: &str, name: &str| {
                 let mut changes = batch.changes.iter();
-                let found = changes.find(|change| change.is_ownership(name, action));
-                found.and_then(|change| change.values.first())
+                let change = changes.find(|change| change.is_ownership(name, action));
+                change.and_then(|change| change.values.first())
             };
-            let published: BTreeSet<_> = batch.changes.iter().map(Changed::published).collect();
-            for name in published {
-                let before = owned("DELETE", name).map(String::as_str);
-                let after = owned("CREATE", name).map(String::as_str);
-                assert_eq!(before, last.get(name).copied(), "{name} in {batches:#?}");
+            let names: BTreeSet<_> = batch.changes.iter().map(Changed::published).collect();
+            for name in names {
+                let before = ownership_value("DELETE", name).map(String::as_str);
+                let after = ownership_value("CREATE", name).map(String::as_str);
+                assert_eq!(before, current.get(name).copied(), "{name} in {batches:#?}");
                 assert!(before.is_some() || after.is_some(), "{name}: {batch:#?}");
                 if let (Some(before), Some(after)) = (before, after) {
                     assert_follows(before, after);
                 }
                 match after {
                     Some(after) => {
-                        assert!(used.insert((name, after)), "ownership value {after} was reused");
-                        last.insert(name, after);
+                        assert!(seen_values.insert((name, after)), "ownership value {after} was reused");
+                        current.insert(name, after);
                     }
-                    None => drop(last.remove(name)),
+                    None => drop(current.remove(name)),
                 }
             }
         }
-        assert!(!used.is_empty(), "nothing was written: {batches:#?}");
+        assert!(!seen_values.is_empty(), "nothing was written: {batches:#?}");
     }
 }
 
@@ -196,27 +196,27 @@ impl Drop for Witness {
 }
 
 impl Batch {
-    /// The leader that sent it and its term, as the ownership record says that it makes; none if it makes none.
+    /// Returns the term and leader in the ownership record that the batch creates, if any.
     pub fn writer(&self) -> Option<(u64, &str)> {
-        let makes = |change: &&Changed| change.kind == "TXT" && change.action != "DELETE";
-        let ownership = self.changes.iter().find(makes)?.values.first()?;
+        let creates_ownership = |change: &&Changed| change.kind == "TXT" && change.action != "DELETE";
+        let ownership = self.changes.iter().find(creates_ownership)?.values.first()?;
         let term = word(ownership, "term").parse().ok()?;
         Some((term, word(ownership, "leader")))
     }
 
-    /// The addresses that it gives `name`; none if it leaves them as they are.
+    /// Returns the addresses that the batch sets for `name`, or `None` if it sets none.
     pub fn addresses(&self, name: &str) -> Option<Vec<IpAddr>> {
         let mut changes = self.changes.iter();
-        let made = changes.find(|change| {
+        let created = changes.find(|change| {
             change.kind == "A" && change.action != "DELETE" && change.name == name
         })?;
-        let values = made.values.iter();
+        let values = created.values.iter();
         Some(values.filter_map(|value| value.parse().ok()).collect())
     }
 }
 
 impl Changed {
-    /// The published name that it is about, also where it is of the name's ownership.
+    /// Returns the published name that the change belongs to, also for a change of its ownership record.
     pub fn published(&self) -> &str {
         self.name.strip_prefix("_hafleet.").unwrap_or(&self.name)
     }
@@ -228,24 +228,24 @@ impl Changed {
     }
 }
 
-/// Asserts that `after` may replace `before`.
+/// Asserts that the ownership value `after` may replace `before`.
 #[track_caller]
 fn assert_follows(before: &str, after: &str) {
     let number = |text: &str, name: &str| word(text, name).parse::<u64>().unwrap_or_default();
-    let (old, new) = (number(before, "term"), number(after, "term"));
-    assert!(new >= old, "{after:?} was written over {before:?}");
+    let (old_term, new_term) = (number(before, "term"), number(after, "term"));
+    assert!(new_term >= old_term, "{after:?} was written over {before:?}");
     let is_same_writer = word(before, "leader") == word(after, "leader");
-    assert!(new > old || is_same_writer, "{after:?} over {before:?}");
+    assert!(new_term > old_term || is_same_writer, "{after:?} over {before:?}");
     assert!(number(after, "sequence") > number(before, "sequence"));
     assert_eq!(word(before, "fleet"), word(after, "fleet"));
 }
 
-/// What a record of ownership says under `name`; empty if it does not.
+/// Returns the field `name` of an ownership record, or an empty string if it is absent.
 fn word<'a>(ownership: &'a str, name: &str) -> &'a str {
-    let words = ownership.trim_matches('"').split(',');
-    words
-        .filter_map(|word| word.split_once('='))
-        .find_map(|(found, value)| (found == name).then_some(value))
+    let fields = ownership.trim_matches('"').split(',');
+    fields
+        .filter_map(|field| field.split_once('='))
+        .find_map(|(key, value)| (key == name).then_some(value))
         .unwrap_or_default()
 }
 
@@ -258,57 +258,57 @@ impl Shared {
         self.batches.lock().expect("mutex should not be poisoned")
     }
 
-    fn passage(&self, from: IpAddr) -> Passage {
-        self.state().passage(from)
+    fn passage(&self, sender: IpAddr) -> Passage {
+        self.state().passage(sender)
     }
 
-    /// Waits while batches of `from` are held.
-    fn hold(&self, from: IpAddr) {
+    /// Blocks while batches from `sender` are to be held.
+    fn hold(&self, sender: IpAddr) {
         let mut state = self.state();
-        if state.passage(from) != Passage::BatchesHeld {
+        if state.passage(sender) != Passage::BatchesHeld {
             return;
         }
-        state.held.push(from);
-        while state.passage(from) == Passage::BatchesHeld && !state.is_over {
+        state.held.push(sender);
+        while state.passage(sender) == Passage::BatchesHeld && !state.is_over {
             state = self.changed.wait(state).expect("mutex should not be poisoned");
         }
-        if let Some(at) = state.held.iter().position(|found| *found == from) {
-            state.held.swap_remove(at);
+        if let Some(index) = state.held.iter().position(|held| *held == sender) {
+            state.held.swap_remove(index);
         }
     }
 
-    /// Has the server apply a batch, or not, before any other.
-    fn apply(&self, from: IpAddr, request: &Message) -> io::Result<Message> {
+    /// Forwards a batch and records the result. The lock serializes batches.
+    fn apply(&self, sender: IpAddr, request: &Message) -> io::Result<Message> {
         let changes = changes(&String::from_utf8_lossy(&request.body));
         let mut batches = self.batches();
-        let answer = http::exchange(self.behind, request)?;
+        let response = http::exchange(self.behind, request)?;
         batches.push(Batch {
-            from,
+            from: sender,
             answered: Instant::now(),
-            is_applied: answer.first.contains(" 200 "),
+            is_applied: response.first.contains(" 200 "),
             changes,
         });
-        Ok(answer)
+        Ok(response)
     }
 }
 
 impl State {
-    fn passage(&self, from: IpAddr) -> Passage {
-        self.passages.get(&from).copied().unwrap_or(Passage::Open)
+    fn passage(&self, sender: IpAddr) -> Passage {
+        self.passages.get(&sender).copied().unwrap_or(Passage::Open)
     }
 }
 
 fn accept(listener: &TcpListener, shared: &Arc<Shared>) {
     loop {
         match listener.accept() {
-            Ok((connection, from)) => {
+            Ok((connection, sender)) => {
                 let shared = Arc::clone(shared);
-                std::thread::spawn(move || serve(&connection, from.ip(), &shared));
+                std::thread::spawn(move || serve(&connection, sender.ip(), &shared));
             }
             Err(_) => {
                 let state = shared.state();
-                let waited = shared.changed.wait_timeout(state, TICK);
-                if waited.expect("mutex should not be poisoned").0.is_over {
+                let result = shared.changed.wait_timeout(state, TICK);
+                if result.expect("mutex should not be poisoned").0.is_over {
                     return;
                 }
             }
@@ -316,25 +316,25 @@ fn accept(listener: &TcpListener, shared: &Arc<Shared>) {
     }
 }
 
-/// Answers the calls of one connection until either side closes it. An error is the other side's closing.
-fn serve(connection: &TcpStream, from: IpAddr, shared: &Shared) -> io::Result<()> {
+/// Serves one connection until either side closes it. An error means that the peer closed it.
+fn serve(connection: &TcpStream, sender: IpAddr, shared: &Shared) -> io::Result<()> {
     connection.set_nonblocking(false)?;
     let mut requests = BufReader::new(connection.try_clone()?);
-    let mut answers = connection.try_clone()?;
+    let mut writer = connection.try_clone()?;
     while let Some(request) = Message::read(&mut requests)? {
         shared.state().calls += 1;
         let is_batch = request.first.starts_with("POST ") && request.first.contains("/rrset");
         if is_batch {
-            shared.hold(from);
+            shared.hold(sender);
         }
-        if shared.passage(from) == Passage::Closed {
+        if shared.passage(sender) == Passage::Closed {
             break;
         }
-        let answer = match is_batch {
-            true => shared.apply(from, &request)?,
+        let response = match is_batch {
+            true => shared.apply(sender, &request)?,
             false => http::exchange(shared.behind, &request)?,
         };
-        answer.write(&mut answers)?;
+        response.write(&mut writer)?;
     }
     connection.shutdown(Shutdown::Both)
 }

@@ -1,4 +1,4 @@
-//! A machine's wall clock that somebody sets. It needs a fleet with breakable machines.
+//! Clock skew on one node. Requires a fleet with breakable machines.
 
 use std::fmt;
 
@@ -6,8 +6,8 @@ use super::Fault;
 use crate::clock;
 use crate::trial::Trial;
 
-/// One node's clock goes wrong, and is right again when it ends. Further ahead than certificates hold, it takes all of
-/// them for expired; further back, for not valid yet.
+/// Shifts a node's wall clock. With a large enough offset, the node considers all certificates expired or not yet
+/// valid.
 #[derive(Debug)]
 pub struct WrongClock {
     node: usize,
@@ -16,17 +16,17 @@ pub struct WrongClock {
 }
 
 impl WrongClock {
-    /// That of the node `node`, by so many seconds.
-    pub fn of(node: usize, seconds: i64) -> Self {
+    /// Shifts the clock of `node` by `offset_secs`.
+    pub fn of(node: usize, offset_secs: i64) -> Self {
         Self {
             node,
-            seconds,
+            seconds: offset_secs,
             is_restarted: false,
         }
     }
 
-    /// Its agent is started again while the clock is wrong; it refuses where its certificate is not valid then, and is
-    /// started by its supervisor afterwards.
+    /// Also restarts the agent while the clock is wrong. If the agent exits because its certificate is invalid at that
+    /// time, recovery starts it again, as a supervisor would.
     pub fn with_restart(mut self) -> Self {
         self.is_restarted = true;
         self
@@ -35,8 +35,8 @@ impl WrongClock {
 
 impl fmt::Display for WrongClock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { node, seconds, .. } = self;
-        write!(f, "the clock of node {node} is shifted by {seconds:+} s")?;
+        let Self { node, seconds: offset_secs, .. } = self;
+        write!(f, "the clock of node {node} is shifted by {offset_secs:+} s")?;
         if self.is_restarted {
             write!(f, " and its agent is restarted")?;
         }
@@ -45,23 +45,23 @@ impl fmt::Display for WrongClock {
 }
 
 impl Fault for WrongClock {
-    fn begin(&mut self, trial: &Trial) {
-        clock::set(trial.fleet().node(self.node).settings(), self.seconds);
+    fn begin(&mut self, runner: &Trial) {
+        clock::set(runner.fleet().node(self.node).settings(), self.seconds);
         if self.is_restarted {
-            trial.fleet().restart(self.node);
+            runner.fleet().restart(self.node);
         }
     }
 
-    fn end(&mut self, trial: &Trial) {
-        let node = trial.fleet().node(self.node);
+    fn end(&mut self, runner: &Trial) {
+        let node = runner.fleet().node(self.node);
         clock::set(node.settings(), 0);
         if !node.has_agent() {
-            let said = node.log_tail(5);
+            let log = node.log_tail(5);
             assert!(
                 ["is not valid before", "expired"]
                     .iter()
-                    .any(|words| said.contains(words)),
-                "the agent should log that its certificate is expired or not yet valid:\n{said}"
+                    .any(|words| log.contains(words)),
+                "the agent should log that its certificate is expired or not yet valid:\n{log}"
             );
             node.start_agent();
         }

@@ -1,4 +1,4 @@
-//! Damage to a store's file while its agent is down.
+//! Corrupts a node's store while its agent is down.
 
 use std::fmt;
 use std::fs::{self, OpenOptions};
@@ -12,19 +12,19 @@ use crate::deadline::wait_for;
 use crate::fleet::PATIENCE;
 use crate::trial::Trial;
 
-/// What happens to the file.
+/// A way to corrupt the store's file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Damage {
-    /// Only so much of it is left, in percent.
+    /// Truncates the file to this percentage of its length.
     Truncated(u8),
-    /// So many bits are others than were written, anywhere; which, the seed decides.
+    /// Flips random bits, given their number and the random seed.
     Flipped(u32, u64),
-    /// All of it is something else.
+    /// Replaces the whole content with garbage.
     Overwritten,
 }
 
-/// A node's store is damaged. Its agent looks after HAProxy alone and says what to do, or it finds nothing that matters
-/// damaged; it ends by doing what was said.
+/// Corrupts a node's store. The agent either finds nothing important damaged, or keeps managing HAProxy alone and logs
+/// a remedy, which the fault then applies.
 #[derive(Debug)]
 pub struct DamagedStore {
     node: usize,
@@ -32,9 +32,8 @@ pub struct DamagedStore {
 }
 
 impl DamagedStore {
-    /// That of the node `node`.
-    pub fn of(node: usize, damage: Damage) -> Self {
-        Self { node, damage }
+    pub fn of(node: usize, corruption: Damage) -> Self {
+        Self { node, damage: corruption }
     }
 }
 
@@ -49,31 +48,31 @@ impl fmt::Display for DamagedStore {
 }
 
 impl Fault for DamagedStore {
-    fn begin(&mut self, trial: &Trial) {
-        let (fleet, node) = (trial.fleet(), trial.fleet().node(self.node));
+    fn begin(&mut self, runner: &Trial) {
+        let (fleet, node) = (runner.fleet(), runner.fleet().node(self.node));
         fleet.kill_agent(self.node);
-        let log = node.log_tail(usize::MAX).len();
-        let store = store(trial, self.node);
+        let log_offset = node.log_tail(usize::MAX).len();
+        let store = store(runner, self.node);
         do_damage(&store, self.damage);
         node.start_agent();
-        let aside = format!("mv {0} {0}.damaged", store.display());
-        let said = || node.log_tail(usize::MAX).split_off(log);
-        let refused = wait_for("the agent rejoins or logs a remedy", PATIENCE, || {
+        let remedy = format!("mv {0} {0}.damaged", store.display());
+        let new_log = || node.log_tail(usize::MAX).split_off(log_offset);
+        let needs_remedy = wait_for("the agent rejoins or logs a remedy", PATIENCE, || {
             if fleet.status_of(self.node).is_ok() {
                 return Ok(false);
             }
-            match said().contains(&aside) {
+            match new_log().contains(&remedy) {
                 true => Ok(true),
-                false => Err(said()),
+                false => Err(new_log()),
             }
         });
-        if refused {
+        if needs_remedy {
             assert!(
-                node.has_agent() && !said().contains("panicked"),
+                node.has_agent() && !new_log().contains("panicked"),
                 "{}",
-                said()
+                new_log()
             );
-            // Nobody has to start it again.
+            // The agent recovers without a restart.
             fs::rename(&store, store.with_extension("redb.damaged")).expect("corrupt store should be moved aside");
         }
     }
@@ -81,8 +80,8 @@ impl Fault for DamagedStore {
     fn end(&mut self, _: &Trial) {}
 }
 
-fn store(trial: &Trial, node: usize) -> PathBuf {
-    trial
+fn store(runner: &Trial, node: usize) -> PathBuf {
+    runner
         .fleet()
         .node(node)
         .settings()
@@ -90,8 +89,8 @@ fn store(trial: &Trial, node: usize) -> PathBuf {
         .join("state.redb")
 }
 
-fn do_damage(store: &Path, damage: Damage) {
-    match damage {
+fn do_damage(store: &Path, corruption: Damage) {
+    match corruption {
         Damage::Truncated(percent) => {
             let file = OpenOptions::new().write(true).open(store);
             let file = file.expect("store file should be accessible");
@@ -101,10 +100,10 @@ fn do_damage(store: &Path, damage: Damage) {
         }
         Damage::Flipped(bits, seed) => {
             let mut bytes = fs::read(store).expect("store file should be accessible");
-            let mut random = StdRng::seed_from_u64(seed);
+            let mut rng = StdRng::seed_from_u64(seed);
             for _ in 0..bits {
-                let place = random.random_range(0..bytes.len());
-                bytes[place] ^= 1 << random.random_range(0..8_u32);
+                let index = rng.random_range(0..bytes.len());
+                bytes[index] ^= 1 << rng.random_range(0..8_u32);
             }
             fs::write(store, bytes).expect("store file should be accessible");
         }

@@ -1,4 +1,4 @@
-//! Faults of a disk. They need a fleet with breakable machines.
+//! Disk faults. They require a fleet with breakable machines.
 
 use std::fmt;
 
@@ -10,14 +10,13 @@ use crate::disk;
 use crate::fleet::PATIENCE;
 use crate::trial::Trial;
 
-/// Nothing more fits on a node's disk until it ends.
+/// Fills a node's disk.
 #[derive(Debug)]
 pub struct FullDisk {
     node: usize,
 }
 
 impl FullDisk {
-    /// That of the node `node`.
     pub fn of(node: usize) -> Self {
         Self { node }
     }
@@ -30,24 +29,22 @@ impl fmt::Display for FullDisk {
 }
 
 impl Fault for FullDisk {
-    fn begin(&mut self, trial: &Trial) {
-        disk::fill(&trial.fleet().node(self.node).settings().data());
+    fn begin(&mut self, runner: &Trial) {
+        disk::fill(&runner.fleet().node(self.node).settings().data());
     }
 
-    fn end(&mut self, trial: &Trial) {
-        disk::empty(&trial.fleet().node(self.node).settings().data());
+    fn end(&mut self, runner: &Trial) {
+        disk::empty(&runner.fleet().node(self.node).settings().data());
     }
 }
 
-/// A node's disk is read-only until it ends: for the running agent, which says so, and for one that is started, which
-/// refuses.
+/// Makes a node's disk read-only. The running agent must report the error, and a restarted agent must exit with it.
 #[derive(Debug)]
 pub struct ReadOnlyDisk {
     node: usize,
 }
 
 impl ReadOnlyDisk {
-    /// That of the node `node`.
     pub fn of(node: usize) -> Self {
         Self { node }
     }
@@ -60,8 +57,8 @@ impl fmt::Display for ReadOnlyDisk {
 }
 
 impl Fault for ReadOnlyDisk {
-    fn begin(&mut self, trial: &Trial) {
-        let (fleet, node) = (trial.fleet(), trial.fleet().node(self.node));
+    fn begin(&mut self, runner: &Trial) {
+        let (fleet, node) = (runner.fleet(), runner.fleet().node(self.node));
         disk::forbid_writing(&node.settings().data());
         let apply = fleet.wait_apply(self.node, |apply| apply.state() == State::Failed);
         assert!(
@@ -69,23 +66,24 @@ impl Fault for ReadOnlyDisk {
             "the node should report why it cannot apply specs: {apply:?}"
         );
         fleet.restart(self.node);
-        let said = node.wait_ended();
+        let log = node.wait_ended();
         assert!(
-            said.contains("Read-only file system") && said.contains("let the agent's user write"),
-            "the agent should log that it cannot write:\n{said}"
+            log.contains("Read-only file system") && log.contains("let the agent's user write"),
+            "the agent should log that it cannot write:\n{log}"
         );
     }
 
-    fn end(&mut self, trial: &Trial) {
-        let node = trial.fleet().node(self.node);
+    fn end(&mut self, runner: &Trial) {
+        let node = runner.fleet().node(self.node);
         disk::allow_writing(&node.settings().data());
         node.start_agent();
     }
 }
 
-/// A node's file system fails, and the kernel takes it to be read-only: the files that its agent has open too. The node
-/// serves what it served, says why it does not follow, and does not lead. It takes up again what is mounted in its place.
-/// Needs a fleet with breakable disks.
+/// Fails a node's file system, so that the kernel rejects writes even to open files. Requires a fleet with breakable
+/// disks.
+///
+/// The node must keep serving, report the failure, and give up leadership. It must recover once the disk is remounted.
 #[derive(Debug)]
 pub struct BrokenDisk {
     node: usize,
@@ -93,7 +91,6 @@ pub struct BrokenDisk {
 }
 
 impl BrokenDisk {
-    /// That of the node `node`.
     pub fn of(node: usize) -> Self {
         Self {
             node,
@@ -101,7 +98,7 @@ impl BrokenDisk {
         }
     }
 
-    /// And the agent is started again once the disk is whole.
+    /// Also restarts the agent after the disk is repaired.
     pub fn with_restart(mut self) -> Self {
         self.has_restart = true;
         self
@@ -119,29 +116,29 @@ impl fmt::Display for BrokenDisk {
 }
 
 impl Fault for BrokenDisk {
-    fn begin(&mut self, trial: &Trial) {
-        let (fleet, node) = (trial.fleet(), trial.fleet().node(self.node));
+    fn begin(&mut self, runner: &Trial) {
+        let (fleet, node) = (runner.fleet(), runner.fleet().node(self.node));
         disk::break_down(&node.settings().data());
         let others = fleet.but(&[self.node]);
-        let said = wait_for("the node reports the disk failure", PATIENCE, || {
+        let reason = wait_for("the node reports the disk failure", PATIENCE, || {
             let status = fleet.status_of(others[0])?;
-            let own = status.nodes.iter().find(|one| one.id == node.id());
-            let unfit = own.map(|own| own.unfit.clone()).unwrap_or_default();
+            let broken_node = status.nodes.iter().find(|peer| peer.id == node.id());
+            let unfit = broken_node.map(|broken_node| broken_node.unfit.clone()).unwrap_or_default();
             match unfit.is_empty() {
                 false => Ok(unfit),
                 true => Err(format!("{status:#?}")),
             }
         });
-        let data = node.settings().data().display().to_string();
-        for part in [data.as_str(), "Read-only file system", "mend it"] {
-            assert!(said.contains(part), "no {part:?} in: {said}");
+        let data_dir = node.settings().data().display().to_string();
+        for fragment in [data_dir.as_str(), "Read-only file system", "mend it"] {
+            assert!(reason.contains(fragment), "no {fragment:?} in: {reason}");
         }
         let leader = fleet.leader();
         assert_ne!(leader, self.node, "a node with a failed disk should not lead");
     }
 
-    fn end(&mut self, trial: &Trial) {
-        let (fleet, node) = (trial.fleet(), trial.fleet().node(self.node));
+    fn end(&mut self, runner: &Trial) {
+        let (fleet, node) = (runner.fleet(), runner.fleet().node(self.node));
         assert!(node.has_agent(), "the agent should survive the disk failure");
         disk::repair(&node.settings().data());
         if self.has_restart {

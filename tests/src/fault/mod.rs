@@ -1,7 +1,7 @@
-//! What is broken on purpose: each fault begins, lasts, and ends, and says what it may cost.
+//! The faults that a [`FaultRunner`] can inject into a fleet.
 //!
-//! A fault is made in the order in which it is used: [`Fault::begin`] breaks something, [`Fault::end`] mends it as an
-//! operator or a supervisor would. Between the two a [`Trial`] goes on writing and asking; after them it judges.
+//! [`Fault::inject`] breaks something, and [`Fault::recover`] repairs it as an operator or supervisor would. The runner
+//! keeps sending writes and requests between the two calls, and evaluates the fleet afterwards.
 
 mod clock;
 mod damage;
@@ -26,30 +26,30 @@ pub use process::{
 };
 pub use random::random;
 
-/// Something that breaks. Its `Display` names it with the nodes that it befalls.
+/// A reversible failure. Its `Display` output describes the fault and the affected nodes.
 pub trait Fault: Display {
-    /// Breaks it, and checks what has to be seen at once.
+    /// Injects the fault and asserts its immediate effects.
     fn begin(&mut self, trial: &Trial);
 
-    /// Mends it.
+    /// Removes the fault.
     fn end(&mut self, trial: &Trial);
 
-    /// How long it lasts.
+    /// Returns how long the fault remains after `inject` returns.
     fn lasts(&self) -> Lasts {
         Lasts::Writes(2)
     }
 
-    /// The nodes whose own HAProxy it breaks, so that their traffic may be lost.
+    /// Returns the nodes whose HAProxy the fault breaks, and which may therefore lose requests.
     fn costs_traffic_of(&self) -> BTreeSet<usize> {
         BTreeSet::new()
     }
 }
 
-/// How long a fault lasts after it has begun.
+/// The condition on which the runner removes a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lasts {
-    /// Until so many writes more were acknowledged: a majority is left, which has to go on.
+    /// After this many more writes are acknowledged. A quorum remains, so the fleet must keep accepting writes.
     Writes(usize),
-    /// For a time, in which nobody has to take a write.
+    /// After a fixed time, during which the fleet need not accept writes.
     For(Duration),
 }

@@ -1,4 +1,4 @@
-//! Faults of the network between the nodes. Clients and servers are not cut off.
+//! Network faults between nodes. Clients and backend servers are unaffected.
 
 use std::fmt;
 use std::net::Ipv4Addr;
@@ -10,12 +10,12 @@ use crate::delay::{DelayedPath, Distance};
 use crate::fleet::Fleet;
 use crate::trial::Trial;
 
-/// Longer than silence takes to be noticed.
+/// A duration that exceeds the failure detection time.
 const NOTICED: Duration = Duration::from_secs(9);
-/// For how long a path that flaps is up or down.
+/// How long a flapping link stays up or down.
 const FLAP: Duration = Duration::from_secs(3);
 
-/// Some nodes hear each other and none of the rest.
+/// Partitions a group of nodes from the rest of the fleet.
 #[derive(Debug)]
 pub struct Partition {
     away: Vec<usize>,
@@ -23,15 +23,14 @@ pub struct Partition {
 }
 
 impl Partition {
-    /// The nodes `away` from the rest.
-    pub fn of(away: &[usize]) -> Self {
+    pub fn of(isolated: &[usize]) -> Self {
         Self {
-            away: away.to_vec(),
+            away: isolated.to_vec(),
             is_forced: false,
         }
     }
 
-    /// On both sides somebody forces a write.
+    /// Also forces a write on each side of the partition.
     pub fn forced(mut self) -> Self {
         self.is_forced = true;
         self
@@ -50,27 +49,27 @@ impl fmt::Display for Partition {
 }
 
 impl Fault for Partition {
-    fn begin(&mut self, trial: &Trial) {
-        let fleet = trial.fleet();
-        across(fleet, &self.away, |one, other| {
-            fleet.network().cut(one, other);
+    fn begin(&mut self, runner: &Trial) {
+        let fleet = runner.fleet();
+        across(fleet, &self.away, |first, second| {
+            fleet.network().cut(first, second);
         });
         if self.is_forced {
             for side in [&self.away, &fleet.but(&self.away)] {
-                trial.write_when_taken(side, &["--force-without-majority"]);
+                runner.write_when_taken(side, &["--force-without-majority"]);
             }
         }
     }
 
-    fn end(&mut self, trial: &Trial) {
-        let fleet = trial.fleet();
-        across(fleet, &self.away, |one, other| {
-            fleet.network().heal(one, other);
+    fn end(&mut self, runner: &Trial) {
+        let fleet = runner.fleet();
+        across(fleet, &self.away, |first, second| {
+            fleet.network().heal(first, second);
         });
     }
 
     fn lasts(&self) -> Lasts {
-        // Of an even fleet's halves neither is a majority; the tests have fleets of three and four.
+        // Test fleets have three or four nodes. Isolating one node leaves a quorum, but an even split does not.
         if self.away.len() == 1 {
             Lasts::Writes(2)
         } else {
@@ -79,16 +78,16 @@ impl Fault for Partition {
     }
 }
 
-/// Which way a path is cut.
+/// The direction in which a one-way partition drops packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Way {
-    /// What the node sends is lost.
+    /// Packets from the node.
     Out,
-    /// What the others send to it is lost.
+    /// Packets to the node.
     In,
 }
 
-/// What a node sends, or what is sent to it, is lost.
+/// Drops the packets between a node and its peers in one direction.
 #[derive(Debug)]
 pub struct OneWay {
     node: usize,
@@ -96,15 +95,14 @@ pub struct OneWay {
 }
 
 impl OneWay {
-    /// Of the node `node`, the way `way`.
-    pub fn of(node: usize, way: Way) -> Self {
-        Self { node, way }
+    pub fn of(node: usize, direction: Way) -> Self {
+        Self { node, way: direction }
     }
 
-    fn ways(&self, fleet: &Fleet, mut act: impl FnMut(Ipv4Addr, Ipv4Addr)) {
-        across(fleet, &[self.node], |own, other| match self.way {
-            Way::Out => act(own, other),
-            Way::In => act(other, own),
+    fn ways(&self, fleet: &Fleet, mut action: impl FnMut(Ipv4Addr, Ipv4Addr)) {
+        across(fleet, &[self.node], |local, peer| match self.way {
+            Way::Out => action(local, peer),
+            Way::In => action(peer, local),
         });
     }
 }
@@ -119,18 +117,18 @@ impl fmt::Display for OneWay {
 }
 
 impl Fault for OneWay {
-    fn begin(&mut self, trial: &Trial) {
-        let network = trial.fleet().network();
-        self.ways(trial.fleet(), |from, to| network.cut_one_way(from, to));
+    fn begin(&mut self, runner: &Trial) {
+        let network = runner.fleet().network();
+        self.ways(runner.fleet(), |from, to| network.cut_one_way(from, to));
     }
 
-    fn end(&mut self, trial: &Trial) {
-        let network = trial.fleet().network();
-        self.ways(trial.fleet(), |from, to| network.heal_one_way(from, to));
+    fn end(&mut self, runner: &Trial) {
+        let network = runner.fleet().network();
+        self.ways(runner.fleet(), |from, to| network.heal_one_way(from, to));
     }
 }
 
-/// A node's path to the others comes and goes each three seconds.
+/// Repeatedly partitions a node and heals the partition, switching every three seconds.
 #[derive(Debug)]
 pub struct Flapping {
     node: usize,
@@ -138,7 +136,7 @@ pub struct Flapping {
 }
 
 impl Flapping {
-    /// Of the node `node`, so many times.
+    /// Partitions `node` `times` times.
     pub fn of(node: usize, times: u32) -> Self {
         Self { node, times }
     }
@@ -152,14 +150,14 @@ impl fmt::Display for Flapping {
 }
 
 impl Fault for Flapping {
-    fn begin(&mut self, trial: &Trial) {
-        for time in 0..self.times {
-            if time > 0 {
+    fn begin(&mut self, runner: &Trial) {
+        for round in 0..self.times {
+            if round > 0 {
                 while_it_lasts(Instant::now(), FLAP, || {});
             }
-            trial.fleet().cut(self.node);
+            runner.fleet().cut(self.node);
             while_it_lasts(Instant::now(), FLAP, || {});
-            trial.fleet().heal(self.node);
+            runner.fleet().heal(self.node);
         }
     }
 
@@ -170,14 +168,13 @@ impl Fault for Flapping {
     }
 }
 
-/// Between any two nodes packets are lost by chance.
+/// Drops random packets between all pairs of nodes.
 #[derive(Debug)]
 pub struct Loss {
     percent: u8,
 }
 
 impl Loss {
-    /// So many in a hundred.
     pub fn of(percent: u8) -> Self {
         Self { percent }
     }
@@ -194,20 +191,20 @@ impl fmt::Display for Loss {
 }
 
 impl Fault for Loss {
-    fn begin(&mut self, trial: &Trial) {
-        let network = trial.fleet().network();
-        for (one, other) in pairs(trial.fleet()) {
-            let [one, other] = [one, other].map(|number| trial.fleet().node(number).address());
-            network.lose(one, other, self.percent);
+    fn begin(&mut self, runner: &Trial) {
+        let network = runner.fleet().network();
+        for (first, second) in pairs(runner.fleet()) {
+            let [first, second] = [first, second].map(|number| runner.fleet().node(number).address());
+            network.lose(first, second, self.percent);
         }
     }
 
-    fn end(&mut self, trial: &Trial) {
-        trial.fleet().network().lose_nothing();
+    fn end(&mut self, runner: &Trial) {
+        runner.fleet().network().lose_nothing();
     }
 }
 
-/// Between any two nodes each packet takes its time.
+/// Delays all packets between nodes.
 #[derive(Debug)]
 pub struct Delay {
     delay: Duration,
@@ -215,7 +212,7 @@ pub struct Delay {
 }
 
 impl Delay {
-    /// So much in either direction.
+    /// Adds `delay` in each direction.
     pub fn of(delay: Duration) -> Self {
         Self {
             delay,
@@ -231,8 +228,8 @@ impl fmt::Display for Delay {
 }
 
 impl Fault for Delay {
-    fn begin(&mut self, trial: &Trial) {
-        self.paths = spread(trial.fleet(), self.delay);
+    fn begin(&mut self, runner: &Trial) {
+        self.paths = spread(runner.fleet(), self.delay);
     }
 
     fn end(&mut self, _: &Trial) {
@@ -240,38 +237,38 @@ impl Fault for Delay {
     }
 }
 
-/// Puts all nodes of `fleet` so far apart, until what is returned is dropped.
-pub fn spread(fleet: &Fleet, distance: impl Into<Distance>) -> Vec<DelayedPath> {
-    let distance = distance.into();
-    let paths = pairs(fleet).into_iter().map(|(one, other)| {
-        let [one, other] = [one, other].map(|number| fleet.node(number));
+/// Applies `conditions` between all pairs of nodes until the returned links are dropped.
+pub fn spread(fleet: &Fleet, conditions: impl Into<Distance>) -> Vec<DelayedPath> {
+    let conditions = conditions.into();
+    let links = pairs(fleet).into_iter().map(|(first, second)| {
+        let [first, second] = [first, second].map(|number| fleet.node(number));
         DelayedPath::detour(
-            (one.namespace(), one.address()),
-            (other.namespace(), other.address()),
-            distance,
+            (first.namespace(), first.address()),
+            (second.namespace(), second.address()),
+            conditions,
         )
     });
-    paths.collect()
+    links.collect()
 }
 
-/// Does something with the addresses of each of `some` and each of the other nodes.
-fn across(fleet: &Fleet, some: &[usize], mut act: impl FnMut(Ipv4Addr, Ipv4Addr)) {
-    for one in some {
-        for other in fleet.but(some) {
-            act(fleet.node(*one).address(), fleet.node(other).address());
+/// Calls `action` with the addresses of each node in `group` and each node outside it.
+fn across(fleet: &Fleet, group: &[usize], mut action: impl FnMut(Ipv4Addr, Ipv4Addr)) {
+    for inside in group {
+        for outside in fleet.but(group) {
+            action(fleet.node(*inside).address(), fleet.node(outside).address());
         }
     }
 }
 
-/// Every two nodes.
+/// Returns all unordered pairs of node numbers.
 fn pairs(fleet: &Fleet) -> Vec<(usize, usize)> {
     let numbers = fleet.numbers();
-    let after = |one: usize| {
+    let pairs_from = |first: usize| {
         let others = fleet
             .numbers()
             .into_iter()
-            .filter(move |other| *other > one);
-        others.map(move |other| (one, other))
+            .filter(move |second| *second > first);
+        others.map(move |second| (first, second))
     };
-    numbers.into_iter().flat_map(after).collect()
+    numbers.into_iter().flat_map(pairs_from).collect()
 }

@@ -1,4 +1,4 @@
-//! Faults of processes: they are killed, stand still, or get nothing from the system.
+//! Process faults: kills, suspensions, file descriptor exhaustion and duplicate nodes.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -14,14 +14,13 @@ use crate::node::Node;
 use crate::process::Process;
 use crate::trial::Trial;
 
-/// `kill -9` of agents, which are started again when it ends.
+/// Kills agents with SIGKILL, and restarts them on recovery.
 #[derive(Debug)]
 pub struct KilledAgents {
     nodes: Vec<usize>,
 }
 
 impl KilledAgents {
-    /// Of the nodes `nodes`.
     pub fn of(nodes: &[usize]) -> Self {
         Self {
             nodes: nodes.to_vec(),
@@ -36,32 +35,32 @@ impl fmt::Display for KilledAgents {
 }
 
 impl Fault for KilledAgents {
-    fn begin(&mut self, trial: &Trial) {
+    fn begin(&mut self, runner: &Trial) {
         self.nodes
             .iter()
-            .for_each(|node| trial.fleet().kill_agent(*node));
+            .for_each(|node| runner.fleet().kill_agent(*node));
     }
 
-    fn end(&mut self, trial: &Trial) {
+    fn end(&mut self, runner: &Trial) {
         self.nodes
             .iter()
-            .for_each(|node| trial.fleet().restart(*node));
+            .for_each(|node| runner.fleet().restart(*node));
     }
 }
 
-/// `kill -9` of all agents at once, and their start.
+/// Kills all agents simultaneously with SIGKILL and restarts them.
 #[derive(Debug)]
 pub struct RestartedAgents {
     have_seeds: bool,
 }
 
 impl RestartedAgents {
-    /// They know their seeds, as before.
+    /// Restarts the agents with their configured seeds.
     pub fn with_seeds() -> Self {
         Self { have_seeds: true }
     }
 
-    /// They are told no seeds, and find each other by what they remember.
+    /// Restarts the agents without seeds, so that they must find each other through their stored peer addresses.
     pub fn without_seeds() -> Self {
         Self { have_seeds: false }
     }
@@ -75,8 +74,8 @@ impl fmt::Display for RestartedAgents {
 }
 
 impl Fault for RestartedAgents {
-    fn begin(&mut self, trial: &Trial) {
-        let fleet = trial.fleet();
+    fn begin(&mut self, runner: &Trial) {
+        let fleet = runner.fleet();
         for number in fleet.numbers() {
             fleet.node(number).tell_seeds(self.have_seeds);
             fleet.node(number).agent_process().signal(Signal::KILL);
@@ -86,22 +85,21 @@ impl Fault for RestartedAgents {
         }
     }
 
-    fn end(&mut self, trial: &Trial) {
-        let fleet = trial.fleet();
+    fn end(&mut self, runner: &Trial) {
+        let fleet = runner.fleet();
         for number in fleet.numbers() {
             fleet.node(number).tell_seeds(true);
         }
     }
 }
 
-/// SIGSTOP of an agent, which goes on when it ends.
+/// Suspends an agent with SIGSTOP, and resumes it on recovery.
 #[derive(Debug)]
 pub struct StoppedAgent {
     node: usize,
 }
 
 impl StoppedAgent {
-    /// Of the node `node`.
     pub fn of(node: usize) -> Self {
         Self { node }
     }
@@ -114,23 +112,22 @@ impl fmt::Display for StoppedAgent {
 }
 
 impl Fault for StoppedAgent {
-    fn begin(&mut self, trial: &Trial) {
-        trial.fleet().stop(self.node);
+    fn begin(&mut self, runner: &Trial) {
+        runner.fleet().stop(self.node);
     }
 
-    fn end(&mut self, trial: &Trial) {
-        trial.fleet().go_on(self.node);
+    fn end(&mut self, runner: &Trial) {
+        runner.fleet().go_on(self.node);
     }
 }
 
-/// `kill -9` of an HAProxy, which its agent starts again.
+/// Kills a node's HAProxy with SIGKILL. The agent must restart it.
 #[derive(Debug)]
 pub struct KilledHaproxy {
     node: usize,
 }
 
 impl KilledHaproxy {
-    /// Of the node `node`.
     pub fn of(node: usize) -> Self {
         Self { node }
     }
@@ -143,11 +140,11 @@ impl fmt::Display for KilledHaproxy {
 }
 
 impl Fault for KilledHaproxy {
-    fn begin(&mut self, trial: &Trial) {
-        let node = trial.fleet().node(self.node);
+    fn begin(&mut self, runner: &Trial) {
+        let node = runner.fleet().node(self.node);
         node.haproxies().iter().for_each(Process::kill);
         wait_until("the agent restarts HAProxy", PATIENCE, || {
-            trial.fleet().ask(self.node).is_ok()
+            runner.fleet().ask(self.node).is_ok()
         });
     }
 
@@ -158,7 +155,7 @@ impl Fault for KilledHaproxy {
     }
 }
 
-/// SIGSTOP of an HAProxy, which goes on when it ends.
+/// Suspends a node's HAProxy with SIGSTOP, and resumes it on recovery.
 #[derive(Debug)]
 pub struct StoppedHaproxy {
     node: usize,
@@ -166,7 +163,6 @@ pub struct StoppedHaproxy {
 }
 
 impl StoppedHaproxy {
-    /// Of the node `node`.
     pub fn of(node: usize) -> Self {
         Self {
             node,
@@ -182,8 +178,8 @@ impl fmt::Display for StoppedHaproxy {
 }
 
 impl Fault for StoppedHaproxy {
-    fn begin(&mut self, trial: &Trial) {
-        self.stopped = trial.fleet().node(self.node).haproxies();
+    fn begin(&mut self, runner: &Trial) {
+        self.stopped = runner.fleet().node(self.node).haproxies();
         self.stopped
             .iter()
             .for_each(|process| process.signal(Signal::STOP));
@@ -200,7 +196,7 @@ impl Fault for StoppedHaproxy {
     }
 }
 
-/// A running agent that may open no file and take no connection more.
+/// Lowers a running agent's file descriptor limit, so that it cannot open files or accept connections.
 #[derive(Debug)]
 pub struct FewDescriptors {
     node: usize,
@@ -208,7 +204,6 @@ pub struct FewDescriptors {
 }
 
 impl FewDescriptors {
-    /// That of the node `node`.
     pub fn of(node: usize) -> Self {
         Self { node, before: None }
     }
@@ -225,33 +220,35 @@ impl fmt::Display for FewDescriptors {
 }
 
 impl Fault for FewDescriptors {
-    fn begin(&mut self, trial: &Trial) {
-        let process = trial.fleet().node(self.node).agent_process();
+    fn begin(&mut self, runner: &Trial) {
+        let process = runner.fleet().node(self.node).agent_process();
         let open = fs::read_dir(format!("/proc/{}/fd", process.pid)).expect("agent's file descriptors should be listable");
-        let before = limit(&process, open.count() as u64);
-        self.before = Some((process, before));
+        let original_limit = limit(&process, open.count() as u64);
+        self.before = Some((process, original_limit));
     }
 
     fn end(&mut self, _: &Trial) {
-        if let Some((process, before)) = self.before.take() {
-            limit(&process, before);
+        if let Some((process, original_limit)) = self.before.take() {
+            limit(&process, original_limit);
         }
     }
 }
 
-/// Limits the descriptors of `process`, which has this process's own hard limit, and returns the limit before.
+/// Sets the soft file descriptor limit of `process` and returns the previous one. The process inherited its hard limit
+/// from the test.
 fn limit(process: &Process, descriptors: u64) -> u64 {
     let pid = i32::try_from(process.pid).ok().and_then(Pid::from_raw);
-    let new = Rlimit {
+    let limit = Rlimit {
         current: Some(descriptors),
         maximum: getrlimit(Resource::Nofile).maximum,
     };
-    let before = prlimit(pid, Resource::Nofile, new);
-    let before = before.expect("prlimit should succeed on a child process");
-    before.current.unwrap_or(descriptors)
+    let previous = prlimit(pid, Resource::Nofile, limit);
+    let previous = previous.expect("prlimit should succeed on a child process");
+    previous.current.unwrap_or(descriptors)
 }
 
-/// Another machine with a node's id and a certificate for it: it is refused, and the node goes on.
+/// Starts a second machine with a node's ID and a valid certificate. The fleet must reject the duplicate and keep the
+/// original.
 #[derive(Debug)]
 pub struct Twin {
     node: usize,
@@ -259,7 +256,6 @@ pub struct Twin {
 }
 
 impl Twin {
-    /// Of the node `node`.
     pub fn of(node: usize) -> Self {
         Self { node, twin: None }
     }
@@ -272,12 +268,12 @@ impl fmt::Display for Twin {
 }
 
 impl Fault for Twin {
-    fn begin(&mut self, trial: &Trial) {
-        let fleet = trial.fleet();
-        let twin = fleet.twin(self.node);
-        twin.start_agent();
-        twin.wait_logged("looks like its clone");
-        self.twin = Some(twin);
+    fn begin(&mut self, runner: &Trial) {
+        let fleet = runner.fleet();
+        let duplicate = fleet.twin(self.node);
+        duplicate.start_agent();
+        duplicate.wait_logged("looks like its clone");
+        self.twin = Some(duplicate);
     }
 
     fn end(&mut self, _: &Trial) {

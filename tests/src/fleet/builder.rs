@@ -1,4 +1,4 @@
-//! Building a fleet: certificates, namespaces, agents, and the wait until they have met.
+//! Builds a fleet: issues certificates, creates namespaces, starts the agents and waits until they form a cluster.
 
 use std::net::Ipv4Addr;
 use std::process::Command;
@@ -16,13 +16,13 @@ use crate::network::Network;
 use crate::node::Node;
 use crate::scratch::Scratch;
 
-/// The size of a small disk. A store of some hundred small specs takes some of it.
+/// The size of a breakable disk, which is ample for a store with a few hundred small specs.
 const DISK_MEBIBYTES: u32 = 64;
 
-/// Agents leave 2 s between two reloads unless they are told otherwise; tests that apply one spec after the other would wait for that.
+/// Shortens the default of 2 s between reloads, which would slow down tests that apply specs back to back.
 const RELOADS_OFTEN: &str = "reload_min_interval = \"500ms\"";
 
-/// A fleet to be; of three nodes, unless it is told otherwise.
+/// A builder for a [`Fleet`].
 pub struct Builder {
     name: String,
     nodes: u8,
@@ -44,38 +44,38 @@ impl Default for Builder {
 }
 
 impl Builder {
-    /// Called `name`; `shop` otherwise.
+    /// Sets the fleet's name. The default is `shop`.
     pub fn named(mut self, name: &str) -> Self {
         name.clone_into(&mut self.name);
         self
     }
 
-    /// With so many nodes; three otherwise.
+    /// Sets the number of nodes. The default is three.
     pub fn nodes(mut self, nodes: u8) -> Self {
         self.nodes = nodes;
         self
     }
 
-    /// Whose nodes have a small disk for the agent's data and a clock of their own each, so that both can fail.
+    /// Gives each node a small data disk and a fake clock, so that tests can inject faults into both.
     pub fn breakable_machines(mut self) -> Self {
         self.has_breakable_machines = true;
         self
     }
 
-    /// Whose nodes have a disk for the agent's data each that can break down while files on it are open; where
-    /// [`can_mount_files`](crate::disk::can_mount_files).
+    /// Gives each node a data disk that can fail while files are open. Requires
+    /// [`supports_loop_devices`](crate::disk::supports_loop_devices).
     pub fn breakable_disks(mut self) -> Self {
         self.has_breakable_disks = true;
         self
     }
 
-    /// Whose agents are told what `adjust` makes of their settings.
+    /// Modifies each agent's settings with `adjust`.
     pub fn settings(mut self, adjust: impl Fn(&mut Settings) + 'static) -> Self {
         self.adjust = Box::new(adjust);
         self
     }
 
-    /// Whose agents are of an earlier version, where `make upgrade-test` has one.
+    /// Runs the agents of an earlier version, if `make upgrade-test` provides one.
     pub fn of_previous_version(self) -> Self {
         let previous = previous_hafleet();
         self.settings(move |settings| {
@@ -85,10 +85,10 @@ impl Builder {
         })
     }
 
-    /// Everything but the agents.
+    /// Creates the fleet without starting its agents.
     pub fn prepare(self) -> Fleet {
         let scratch = Scratch::new();
-        let authority = Authority::create(&self.name, scratch.directory("pki"));
+        let ca = Authority::create(&self.name, scratch.directory("pki"));
         let (network, outside) = (Network::new(), Namespace::new("outside"));
         network.attach(&outside, OUTSIDE);
         let seeds: Vec<_> = (1..=self.nodes)
@@ -100,10 +100,10 @@ impl Builder {
             network.attach(&namespace, address);
             let mut settings = Settings {
                 program: hafleet(),
-                fleet: authority.fleet().to_owned(),
+                fleet: ca.fleet().to_owned(),
                 address,
                 seeds: seeds.clone(),
-                identity: authority.node(&id, address),
+                identity: ca.node(&id, address),
                 home: scratch.directory(&id),
                 haproxy: vec![RELOADS_OFTEN.to_owned()],
                 parts: Vec::new(),
@@ -131,19 +131,19 @@ impl Builder {
             Backend::start(&outside, (OUTSIDE, port).into(), &format!("backend {port}"))
         };
         let backends = [8001, 8002].map(backend).into();
-        authority.person("ada", "admin");
+        ca.person("ada", "admin");
         Fleet {
             _disks: disks,
             nodes,
             backends,
             outside,
             network,
-            authority,
+            authority: ca,
             scratch,
         }
     }
 
-    /// Everything, and waits until all nodes agree on who is there and who leads.
+    /// Starts the fleet and waits until all nodes agree on the membership and the leader.
     pub fn start(self) -> Fleet {
         let fleet = self.prepare();
         fleet.nodes.iter().for_each(Node::start_agent);
@@ -151,25 +151,26 @@ impl Builder {
         fleet
     }
 
-    /// The same with agents that find EC2 at a cloud outside, where its instances are, too.
+    /// Like [`Self::start`], but also starts a mock EC2 in the outside namespace and routes its instances' addresses
+    /// there.
     pub fn start_beside_ec2(self) -> (Fleet, Cloud) {
         let mut fleet = self.prepare();
         let outside = fleet.outside_address();
-        let ip = |words: &str| {
+        let ip = |arguments: &str| {
             let mut command = Command::new("ip");
-            command.args(words.split(' '));
+            command.args(arguments.split(' '));
             command
         };
         for range in Cloud::RANGES {
-            let local = format!("route add local {range} dev lo table main");
-            fleet.outside().output(&mut ip(&local));
+            let local_route = format!("route add local {range} dev lo table main");
+            fleet.outside().output(&mut ip(&local_route));
         }
         let cloud = fleet.outside().run(|| Cloud::start_at(outside.into()));
         let environment = cloud.environment();
         for number in fleet.numbers() {
             for range in Cloud::RANGES {
-                let way = format!("route add {range} via {outside}");
-                fleet.node(number).namespace().output(&mut ip(&way));
+                let route = format!("route add {range} via {outside}");
+                fleet.node(number).namespace().output(&mut ip(&route));
             }
             let settings = fleet.node_mut(number).settings_mut();
             settings.environment.extend(environment.clone());

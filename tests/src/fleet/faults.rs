@@ -1,4 +1,4 @@
-//! What can befall a fleet, one line each.
+//! Shorthands for injecting process and network faults into a fleet.
 
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -9,28 +9,28 @@ use crate::namespace::Namespace;
 use crate::node::Node;
 
 impl Fleet {
-    /// `kill -9` of the agent of node `number`. Its HAProxy goes on.
+    /// Kills the agent of node `number` with SIGKILL. Its HAProxy keeps running.
     pub fn kill_agent(&self, number: usize) {
         self.node(number).kill_agent();
     }
 
-    /// Starts the agent of node `number` again, after a kill or in place of the running one.
+    /// Starts the agent of node `number`, killing the running one first if there is one.
     pub fn restart(&self, number: usize) {
         self.kill_agent(number);
         self.node(number).start_agent();
     }
 
-    /// The agent of node `number` stands still, as on a machine that is suspended.
+    /// Suspends the agent of node `number` with SIGSTOP, as if its machine were paused.
     pub fn stop(&self, number: usize) {
         self.node(number).stop_agent();
     }
 
-    /// The agent of node `number` goes on.
+    /// Undoes [`Fleet::suspend_agent`].
     pub fn go_on(&self, number: usize) {
         self.node(number).go_on();
     }
 
-    /// Node `number` and the other nodes no longer hear each other. Clients and servers are not cut off.
+    /// Partitions node `number` from the other nodes. Clients and backend servers can still reach it.
     pub fn cut(&self, number: usize) {
         let address = self.node(number).address();
         for other in self.but(&[number]) {
@@ -38,7 +38,7 @@ impl Fleet {
         }
     }
 
-    /// Undoes [`Fleet::cut`].
+    /// Undoes [`Fleet::partition`].
     pub fn heal(&self, number: usize) {
         let address = self.node(number).address();
         for other in self.but(&[number]) {
@@ -46,20 +46,20 @@ impl Fleet {
         }
     }
 
-    /// Nothing reaches node `number` and nothing leaves it, clients and servers included: its machine is gone, and no
-    /// connection was closed.
+    /// Partitions node `number` from the other nodes, clients and backend servers, as if its machine had vanished
+    /// without closing its connections.
     pub fn cut_off(&self, number: usize) {
         self.cut(number);
         self.network.cut(self.node(number).address(), OUTSIDE);
     }
 
-    /// Undoes [`Fleet::cut_off`].
+    /// Undoes [`Fleet::isolate`].
     pub fn rejoin(&self, number: usize) {
         self.network.heal(self.node(number).address(), OUTSIDE);
         self.heal(number);
     }
 
-    /// Node `number` is gone with all its addresses: nothing reaches it, broadcasts included.
+    /// Drops all frames to and from node `number`, including broadcasts and traffic for its VIPs.
     pub fn unplug(&self, number: usize) {
         self.network.unplug(self.node(number).address());
     }
@@ -69,8 +69,8 @@ impl Fleet {
         self.network.plug(self.node(number).address());
     }
 
-    /// Another machine whose agent has the id of node `number`, and a certificate and seeds to go with it. It does not run
-    /// yet.
+    /// Creates another machine with the ID and seeds of node `number` and a valid certificate. Its agent is not
+    /// started.
     pub fn twin(&self, number: usize) -> Node {
         static TWINS: AtomicU8 = AtomicU8::new(0);
         let original = self.node(number).settings();
@@ -89,21 +89,21 @@ impl Fleet {
         Node::new(settings, namespace)
     }
 
-    /// No node hears any other.
+    /// Partitions every node from every other node.
     pub fn cut_all(&self) {
-        for (index, one) in self.nodes.iter().enumerate() {
+        for (index, node) in self.nodes.iter().enumerate() {
             self.nodes[index + 1..]
                 .iter()
-                .for_each(|other| self.network.cut(one.address(), other.address()));
+                .for_each(|other| self.network.cut(node.address(), other.address()));
         }
     }
 
-    /// Undoes [`Fleet::cut_all`].
+    /// Undoes [`Fleet::partition_all`].
     pub fn heal_all(&self) {
-        for (index, one) in self.nodes.iter().enumerate() {
+        for (index, node) in self.nodes.iter().enumerate() {
             self.nodes[index + 1..]
                 .iter()
-                .for_each(|other| self.network.heal(one.address(), other.address()));
+                .for_each(|other| self.network.heal(node.address(), other.address()));
         }
     }
 }

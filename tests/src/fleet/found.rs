@@ -1,4 +1,4 @@
-//! What discovery found for a fleet: through its agents' status, and through the servers that answer.
+//! Observes service discovery, through the agents' status and through the servers that respond to requests.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -12,7 +12,7 @@ use crate::deadline::wait_for;
 use crate::request::ask_from;
 
 impl Fleet {
-    /// Starts servers outside on `ports`, each of which answers with `s` and its port.
+    /// Starts backend servers on `ports` in the outside namespace. Each responds with `s<port>`.
     pub fn start_servers(&self, ports: impl IntoIterator<Item = u16>) -> Vec<Backend> {
         let server = |port| {
             let address = SocketAddr::from((OUTSIDE, port));
@@ -21,20 +21,20 @@ impl Fleet {
         ports.into_iter().map(server).collect()
     }
 
-    /// Where servers outside are.
+    /// Returns the address of the outside namespace.
     pub fn outside_address(&self) -> Ipv4Addr {
         OUTSIDE
     }
 
-    /// The sources, as an administrator who knows only node `number` sees them.
+    /// Lists the discovery sources as node `number` reports them.
     ///
     /// # Errors
-    /// What the command says when it fails.
+    /// Returns the command's output if it fails.
     pub fn sources(&self, number: usize) -> Result<v1::ListSourcesResponse, String> {
-        let finished = self.client_of(number).run(&["sources", "--output", "json"]);
-        match finished.code {
-            Some(0) => Ok(finished.json()),
-            _ => Err(finished.to_string()),
+        let output = self.client_of(number).run(&["sources", "--output", "json"]);
+        match output.code {
+            Some(0) => Ok(output.json()),
+            _ => Err(output.to_string()),
         }
     }
 
@@ -42,16 +42,16 @@ impl Fleet {
     pub fn wait_sources(
         &self,
         number: usize,
-        what: &str,
+        description: &str,
         condition: impl Fn(&v1::ListSourcesResponse) -> bool,
     ) -> v1::ListSourcesResponse {
-        wait_for(what, PATIENCE, || match self.sources(number) {
+        wait_for(description, PATIENCE, || match self.sources(number) {
             Ok(sources) if condition(&sources) => Ok(sources),
             other => Err(format!("{other:#?}")),
         })
     }
 
-    /// The revision of the endpoints that node `number` holds; empty before the first.
+    /// Returns the revision of the endpoints document on node `number`, or an empty string if there is none yet.
     pub fn endpoints(&self, number: usize) -> String {
         let status = self
             .status_of(number)
@@ -60,58 +60,55 @@ impl Fleet {
         endpoints.unwrap_or_default()
     }
 
-    /// Waits until each of the nodes `numbers` sends requests to exactly `servers`, one after the other.
+    /// Waits until each of the nodes `numbers` balances requests across exactly `servers`.
     pub fn wait_served_from(&self, numbers: &[usize], servers: &[Backend]) {
         let names: Vec<_> = servers.iter().map(name).collect();
         let names: Vec<_> = names.iter().map(String::as_str).collect();
         self.wait_answered_by(numbers, &names);
     }
 
-    /// Waits until each of the nodes `numbers` sends requests to exactly those servers that answer with `names`.
+    /// Waits until each of the nodes `numbers` balances requests across exactly the servers that respond with `names`.
     pub fn wait_answered_by(&self, numbers: &[usize], names: &[&str]) {
         for number in numbers {
-            let wanted: BTreeSet<_> = names.iter().map(|name| (*name).to_owned()).collect();
+            let expected: BTreeSet<_> = names.iter().map(|name| (*name).to_owned()).collect();
             wait_for("the node routes to exactly these servers", PATIENCE, || {
-                let found = self.answering(*number, 2 * names.len())?;
-                match found == wanted {
+                let actual = self.answering(*number, 2 * names.len())?;
+                match actual == expected {
                     true => Ok(()),
-                    false => Err(format!("node {number}: got responses from {found:?}; expected {wanted:?}")),
+                    false => Err(format!("node {number}: got responses from {actual:?}; expected {expected:?}")),
                 }
             });
         }
     }
 
-    /// Asserts that node `number` sends requests to exactly `servers` now. Where others ask it too, a server's turn may be theirs
-    /// several times.
+    /// Asserts that node `number` balances requests across exactly `servers`. Samples repeatedly, because concurrent
+    /// clients may take a server's turn in the round robin.
     #[track_caller]
     pub fn assert_served_from(&self, number: usize, servers: &[Backend]) {
-        let wanted: BTreeSet<_> = servers.iter().map(name).collect();
-        let mut found = Ok(BTreeSet::new());
+        let expected: BTreeSet<_> = servers.iter().map(name).collect();
+        let mut actual = Ok(BTreeSet::new());
         for _ in 0..20 {
-            found = self.answering(number, 2 * servers.len()).map(|more| {
-                let before = found.unwrap_or_default();
-                before.into_iter().chain(more).collect()
+            actual = self.answering(number, 2 * servers.len()).map(|sample| {
+                let earlier = actual.unwrap_or_default();
+                earlier.into_iter().chain(sample).collect()
             });
-            if !matches!(&found, Ok(found) if found.is_subset(&wanted) && *found != wanted) {
+            if !matches!(&actual, Ok(actual) if actual.is_subset(&expected) && *actual != expected) {
                 break;
             }
         }
-        assert_eq!(found, Ok(wanted));
+        assert_eq!(actual, Ok(expected));
     }
 
-    /// Who answers `count` requests to node `number`.
-    ///
-    /// # Errors
-    /// How one of them failed.
+    /// Sends `count` requests to node `number` and returns the names of the servers that responded.
     fn answering(&self, number: usize, count: usize) -> Result<BTreeSet<String>, String> {
-        let traffic = self.node(number).traffic();
-        let ask = |_| {
-            let answer = ask_from(self.outside(), traffic, Duration::from_secs(5));
-            answer
-                .map(|answer| answer.body)
-                .map_err(|fault| format!("node {number}: {fault:?}"))
+        let address = self.node(number).traffic();
+        let request = |_| {
+            let response = ask_from(self.outside(), address, Duration::from_secs(5));
+            response
+                .map(|response| response.body)
+                .map_err(|error| format!("node {number}: {error:?}"))
         };
-        (0..count.max(1)).map(ask).collect()
+        (0..count.max(1)).map(request).collect()
     }
 }
 

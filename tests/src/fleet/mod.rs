@@ -1,6 +1,6 @@
-//! A whole fleet under test: the switch, the nodes, the outside, and every fault in one line.
+//! A fleet under test: its nodes, the switch between them, and the outside namespace with clients and backend servers.
 //!
-//! Nodes are counted from 1. Node `i` is called `n<i>` and has the address `10.77.0.<10 + i>`.
+//! Nodes are numbered from 1. Node `i` has the ID `n<i>` and the address `10.77.0.<10 + i>`.
 
 mod builder;
 mod faults;
@@ -27,16 +27,17 @@ pub use builder::Builder;
 pub use refused::Served;
 pub(crate) use state::leadership;
 
-/// How long a fleet may take for what it does by itself: forming, electing, catching up. On a machine that is busy
-/// with other tests; the benches measure the real times.
+/// The time allowed for a fleet to form, elect a leader or converge. It is generous, because other tests share the
+/// host. The benchmarks measure the actual times.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
 const OUTSIDE: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
 
-/// A running fleet. Dropping it removes all of it; when the test has failed, the agents' last words are printed.
+/// A running fleet. Dropping it removes all its resources, and prints the end of each agent's log if the test has
+/// failed.
 #[derive(Debug)]
 pub struct Fleet {
-    /// Before the directories that they are mounted on.
+    /// Declared first, so that the disks are unmounted before their mount points are removed.
     _disks: Vec<Disk>,
     nodes: Vec<Node>,
     backends: Vec<Backend>,
@@ -47,12 +48,12 @@ pub struct Fleet {
 }
 
 impl Fleet {
-    /// A fleet of three nodes, unless it is told otherwise.
+    /// Returns a builder, which defaults to three nodes.
     pub fn builder() -> Builder {
         Builder::default()
     }
 
-    /// A fleet of three that serves [`Fleet::spec`] with the marker `first`, and its revision.
+    /// Starts a three-node fleet that serves [`Fleet::spec`] with the marker `first`. Also returns the spec's revision.
     pub fn serving() -> (Self, String) {
         let fleet = Self::builder().start();
         let revision = fleet.apply_everywhere(1, &fleet.spec("first"));
@@ -60,28 +61,26 @@ impl Fleet {
         (fleet, revision)
     }
 
-    /// Node `number`, from 1.
+    /// Returns node `number`, counting from 1.
     pub fn node(&self, number: usize) -> &Node {
         &self.nodes[number - 1]
     }
 
-    /// Node `number`, to change its settings.
     pub fn node_mut(&mut self, number: usize) -> &mut Node {
         &mut self.nodes[number - 1]
     }
 
-    /// The numbers of all nodes.
+    /// Returns the numbers of all nodes.
     pub fn numbers(&self) -> Vec<usize> {
         (1..=self.nodes.len()).collect()
     }
 
-    /// Where clients and servers are.
+    /// Returns the namespace of clients and backend servers.
     pub fn outside(&self) -> &Namespace {
         &self.outside
     }
 
-    /// A further namespace in the fleet's network, at `10.77.0.<200 + number>`: where somebody is whom the fleet does not
-    /// know.
+    /// Attaches a new namespace at `10.77.0.<200 + number>`, for a host that is unknown to the fleet.
     pub fn bystander(&self, number: u8) -> Namespace {
         let namespace = Namespace::new("bystander");
         let address = Ipv4Addr::new(10, 77, 0, 200 + number);
@@ -89,56 +88,55 @@ impl Fleet {
         namespace
     }
 
-    /// The authority of its certificates.
     pub fn authority(&self) -> &Authority {
         &self.authority
     }
 
-    /// A directory for a test's own files.
+    /// Returns a temporary directory for the test's own files.
     pub fn scratch(&self) -> &Scratch {
         &self.scratch
     }
 
-    /// The numbers of all nodes but `numbers`.
-    pub fn but(&self, numbers: &[usize]) -> Vec<usize> {
+    /// Returns the numbers of all nodes except `excluded`.
+    pub fn but(&self, excluded: &[usize]) -> Vec<usize> {
         let all = self.numbers().into_iter();
-        all.filter(|number| !numbers.contains(number)).collect()
+        all.filter(|number| !excluded.contains(number)).collect()
     }
 
-    /// The switch between them.
     pub fn network(&self) -> &Network {
         &self.network
     }
 
-    /// The command line of an administrator who knows all nodes.
+    /// Returns an admin CLI client with the endpoints of all nodes.
     pub fn client(&self) -> Client<'_> {
         self.client_as("ada", &self.numbers())
     }
 
-    /// The command line of an administrator who knows only node `number`.
+    /// Returns an admin CLI client that connects only to node `number`.
     pub fn client_of(&self, number: usize) -> Client<'_> {
         self.client_as("ada", &[number])
     }
 
-    /// The command line of `person`, to whom the authority has issued an identity, who knows the nodes `numbers`.
-    pub fn client_as(&self, person: &str, numbers: &[usize]) -> Client<'_> {
+    /// Returns a CLI client for `user` with the endpoints of the nodes `numbers`. The CA must already have issued the
+    /// user's identity.
+    pub fn client_as(&self, user: &str, numbers: &[usize]) -> Client<'_> {
         Client {
             namespace: Some(&self.outside),
             endpoints: numbers
                 .iter()
                 .map(|number| self.node(*number).endpoint())
                 .collect(),
-            identity: Some(self.authority.directory().with_file_name(person)),
+            identity: Some(self.authority.directory().with_file_name(user)),
             scratch: &self.scratch,
         }
     }
 
-    /// A spec that marks its answers with `marker`, before the fleet's own servers.
+    /// Returns a spec that forwards to the fleet's backend servers and marks responses with `marker`.
     pub fn spec(&self, marker: &str) -> String {
         self.spec_on(marker, &[spec::TRAFFIC_PORT])
     }
 
-    /// [`Fleet::spec`] on other ports.
+    /// Like [`Self::spec`], but binds `ports`.
     pub fn spec_on(&self, marker: &str, ports: &[u16]) -> String {
         let servers: Vec<_> = self.backends.iter().map(Backend::address).collect();
         spec::on_ports(marker, ports, &servers)
@@ -147,13 +145,13 @@ impl Fleet {
     /// Applies `spec` through node `number` and returns its revision.
     ///
     /// # Panics
-    /// When it is not committed.
+    /// Panics if the write is not committed.
     #[track_caller]
     pub fn apply(&self, number: usize, spec: &str) -> String {
         written(&self.client_of(number).apply(spec, &[]))
     }
 
-    /// The same, and waits until every node has brought its HAProxy to it.
+    /// Like [`Self::apply`], but also waits until every node has applied the spec to its HAProxy.
     #[track_caller]
     pub fn apply_everywhere(&self, number: usize, spec: &str) -> String {
         let revision = self.apply(number, spec);
@@ -162,15 +160,15 @@ impl Fleet {
     }
 }
 
-/// The revision that a committed write made.
+/// Returns the revision created by a write command.
 ///
 /// # Panics
-/// When the write failed or is not committed.
+/// Panics if the write failed or is not committed.
 #[track_caller]
-pub fn written(finished: &Finished) -> String {
-    let finished = finished.clone().expect_code(0);
-    let response: v1::WriteSpecResponse = finished.json();
-    assert!(response.committed, "{finished}");
+pub fn written(output: &Finished) -> String {
+    let output = output.clone().expect_code(0);
+    let response: v1::WriteSpecResponse = output.json();
+    assert!(response.committed, "{output}");
     response.revision.expect("write response should have a revision").revision
 }
 

@@ -1,4 +1,4 @@
-//! A client who asks one load balancer after the other until all refuse.
+//! Measures how many requests a fleet serves before its rate limit takes effect.
 
 use std::time::{Duration, Instant};
 
@@ -6,43 +6,44 @@ use crate::deadline::sleep;
 use crate::fleet::Fleet;
 use crate::request::Fault;
 
-/// How many requests were served.
+/// The number of requests that were served before rate limiting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Served {
-    /// Before the first refusal.
+    /// Requests served before the first rejection.
     pub before_any: u32,
-    /// Before all load balancers refused.
+    /// Requests served before all nodes rejected the client.
     pub before_all: u32,
 }
 
 impl Fleet {
-    /// Asks all nodes in turn, ten times a second, until each of them answers with status 429, or `most` requests were made.
+    /// Sends ten requests per second to the nodes in round-robin order, until all respond with 429 or `max_requests` is
+    /// reached.
     ///
     /// # Panics
-    /// When a request fails otherwise.
-    pub fn ask_until_refused(&self, most: u32) -> Served {
+    /// Panics if a request fails in any other way.
+    pub fn ask_until_refused(&self, max_requests: u32) -> Served {
         const PAUSE: Duration = Duration::from_millis(100);
-        let (begun, numbers) = (Instant::now(), self.numbers());
-        let (mut served, mut first, mut refusals) = (0, None, 0);
-        for (asked, number) in (0..most).zip(numbers.iter().cycle()) {
-            sleep((begun + PAUSE * asked).saturating_duration_since(Instant::now()));
+        let (start, numbers) = (Instant::now(), self.numbers());
+        let (mut served, mut before_first_rejection, mut consecutive_rejections) = (0, None, 0);
+        for (sent, number) in (0..max_requests).zip(numbers.iter().cycle()) {
+            sleep((start + PAUSE * sent).saturating_duration_since(Instant::now()));
             match self.ask(*number) {
                 Err(Fault::Status(429)) => {
-                    first.get_or_insert(served);
-                    refusals += 1;
+                    before_first_rejection.get_or_insert(served);
+                    consecutive_rejections += 1;
                 }
-                answer => {
-                    answer.expect("response should be valid");
+                response => {
+                    response.expect("response should be valid");
                     served += 1;
-                    refusals = 0;
+                    consecutive_rejections = 0;
                 }
             }
-            if refusals == numbers.len() {
+            if consecutive_rejections == numbers.len() {
                 break;
             }
         }
         Served {
-            before_any: first.unwrap_or(served),
+            before_any: before_first_rejection.unwrap_or(served),
             before_all: served,
         }
     }

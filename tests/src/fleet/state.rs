@@ -1,4 +1,4 @@
-//! What a fleet looks like from outside: through its agents' status, and through the answers that it serves.
+//! Observes a fleet from the outside, through its agents' status and its HTTP responses.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::request::{Answer, Fault, ask_from};
 use crate::spec::MARKER;
 
 impl Fleet {
-    /// The number of the node that leads, as all nodes with an agent agree.
+    /// Waits until all nodes with a running agent agree on a leader, and returns its number.
     pub fn leader(&self) -> usize {
         let running: Vec<_> = self
             .numbers()
@@ -20,7 +20,7 @@ impl Fleet {
         self.leader_among(&running)
     }
 
-    /// The number of the node that leads, as the nodes `numbers` agree: one of them.
+    /// Waits until the nodes `numbers` agree that one of them is the leader, and returns its number.
     pub fn leader_among(&self, numbers: &[usize]) -> usize {
         wait_for("nodes agree on a leader", PATIENCE, || {
             let leaders = numbers
@@ -38,7 +38,7 @@ impl Fleet {
         })
     }
 
-    /// The number of a node that does not lead.
+    /// Returns the number of a node that is not the leader.
     pub fn follower(&self) -> usize {
         let leader = self.leader();
         self.numbers()
@@ -47,15 +47,15 @@ impl Fleet {
             .expect("fleet should have a follower")
     }
 
-    /// The fleet as the agent of node `number` sees it.
+    /// Returns the fleet status as the agent of node `number` sees it.
     ///
     /// # Errors
-    /// Why it does not answer.
+    /// Fails if the agent does not respond.
     pub fn status_of(&self, number: usize) -> Result<v1::FleetStatus, String> {
         self.client_of(number).status()
     }
 
-    /// The newest revision that node `number` holds; empty before the first.
+    /// Returns the latest spec revision on node `number`, or an empty string if there is none yet.
     pub fn current(&self, number: usize) -> String {
         let status = self
             .status_of(number)
@@ -63,37 +63,37 @@ impl Fleet {
         status.spec.map(|info| info.revision).unwrap_or_default()
     }
 
-    /// Waits until every agent sees every node live, and all see one leader.
+    /// Waits until every agent sees all nodes as live and all agree on a leader.
     pub fn wait_formed(&self) {
         wait_for("the fleet forms", PATIENCE, || {
-            let all = self
+            let statuses = self
                 .numbers()
                 .into_iter()
                 .map(|number| self.status_of(number));
-            let all: Vec<_> = all.collect::<Result<_, _>>()?;
-            let live = |status: &v1::FleetStatus| {
+            let statuses: Vec<_> = statuses.collect::<Result<_, _>>()?;
+            let live_count = |status: &v1::FleetStatus| {
                 status
                     .nodes
                     .iter()
                     .filter(|node| node.liveness() == Liveness::Live)
                     .count()
             };
-            let leader = leadership(&all[0]);
-            let complete = all
+            let leader = leadership(&statuses[0]);
+            let is_formed = statuses
                 .iter()
-                .all(|status| live(status) == self.nodes.len() && leadership(status) == leader);
-            (complete && !leader.0.is_empty())
+                .all(|status| live_count(status) == self.nodes.len() && leadership(status) == leader);
+            (is_formed && !leader.0.is_empty())
                 .then_some(())
-                .ok_or_else(|| format!("{all:#?}"))
+                .ok_or_else(|| format!("{statuses:#?}"))
         });
     }
 
-    /// Waits until every node has brought its HAProxy to `revision`.
+    /// Waits until every node has applied `revision` to its HAProxy.
     pub fn wait_converged(&self, revision: &str) {
         self.wait_applied(&self.numbers(), revision);
     }
 
-    /// Waits until each of the nodes `numbers` says of itself that its HAProxy runs `revision`.
+    /// Waits until each of the nodes `numbers` reports that its HAProxy runs `revision`.
     pub fn wait_applied(&self, numbers: &[usize], revision: &str) {
         for number in numbers {
             self.wait_apply(*number, |apply| {
@@ -102,7 +102,8 @@ impl Fleet {
         }
     }
 
-    /// Waits until what node `number` says of its own work on the spec satisfies `condition`, and returns that.
+    /// Waits until the apply status that node `number` reports for itself satisfies `condition`, and returns that
+    /// status.
     pub fn wait_apply(
         &self,
         number: usize,
@@ -110,11 +111,11 @@ impl Fleet {
     ) -> v1::ApplyStatus {
         wait_for("the node reports the expected apply status", PATIENCE, || {
             let status = self.status_of(number)?;
-            let own = status
+            let local_node = status
                 .nodes
                 .iter()
                 .find(|node| node.id == self.node(number).id());
-            let apply = own.and_then(|node| node.apply.clone()).unwrap_or_default();
+            let apply = local_node.and_then(|node| node.apply.clone()).unwrap_or_default();
             if condition(&apply) {
                 Ok(apply)
             } else {
@@ -123,10 +124,10 @@ impl Fleet {
         })
     }
 
-    /// Asks the HAProxy of node `number` for `/`.
+    /// Sends `GET /` to the HAProxy of node `number`.
     ///
     /// # Errors
-    /// How that failed.
+    /// Fails unless a complete 200 response arrives within five seconds.
     pub fn ask(&self, number: usize) -> Result<Answer, Fault> {
         ask_from(
             &self.outside,
@@ -145,26 +146,26 @@ impl Fleet {
         for number in numbers {
             wait_for("the node serves the spec", PATIENCE, || {
                 match self.ask(*number) {
-                    Ok(answer) if answer.header(MARKER) == Some(marker) => Ok(()),
+                    Ok(response) if response.header(MARKER) == Some(marker) => Ok(()),
                     other => Err(format!("node {number}: {other:?}")),
                 }
             });
         }
     }
 
-    /// Asserts that node `number` serves the spec with `marker` now.
+    /// Asserts that node `number` currently serves the spec with `marker`.
     #[track_caller]
     pub fn assert_serves(&self, number: usize, marker: &str) {
-        let answer = self.ask(number);
-        let served = answer
+        let response = self.ask(number);
+        let served = response
             .as_ref()
             .ok()
-            .and_then(|answer| answer.header(MARKER));
-        assert_eq!(served, Some(marker), "node {number}: {answer:?}");
+            .and_then(|response| response.header(MARKER));
+        assert_eq!(served, Some(marker), "node {number}: {response:?}");
     }
 }
 
-/// Who leads, and in which term, as `status` says.
+/// Returns the leader's ID and term from `status`.
 pub(crate) fn leadership(status: &v1::FleetStatus) -> (String, u64) {
     let leadership = status.leadership.clone().unwrap_or_default();
     (leadership.leader, leadership.term)

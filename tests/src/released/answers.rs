@@ -1,36 +1,34 @@
-//! What a fleet answers to commands and to requests over HTTP, and what a later answer lacks of an earlier one.
+//! Recorded responses to CLI commands and HTTP requests, and the check that current responses are compatible with them.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// A command and its answer.
+/// A CLI command and its recorded result.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Answer {
-    /// The command's words after `hafleet`.
+    /// The arguments after `hafleet`.
     pub command: Vec<String>,
-    /// How it ended.
     pub exit_status: i32,
-    /// What it printed with `--output json`.
+    /// The output with `--output json`.
     pub answer: Value,
 }
 
-/// A request to the listener for callers of lb-agent, and its answer.
+/// A request to the lb-agent-compatible API and its recorded response.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Exchange {
-    /// The method.
     pub method: String,
-    /// The path with its query.
+    /// The path, including the query string.
     pub path: String,
-    /// What is sent; nothing if it is empty.
+    /// The request body, or an empty string for none.
     pub body: String,
-    /// The status of the answer.
+    /// The HTTP status of the response.
     pub status: u16,
-    /// The answer's body.
+    /// The response body.
     pub answer: Value,
 }
 
 impl Exchange {
-    /// What is to be sent, before it is.
+    /// Creates an exchange for a request that has not been sent yet.
     pub fn of(method: &str, path: &str, body: &str) -> Self {
         Self {
             method: method.to_owned(),
@@ -41,7 +39,8 @@ impl Exchange {
         }
     }
 
-    /// Programs act on what is answered to a request that was done; the words of refusals are for people.
+    /// Returns how strictly to compare the response. Programs depend on the values in successful responses, but error
+    /// messages may change.
     pub fn likeness(&self) -> Likeness {
         match self.status {
             200 => Likeness::Values,
@@ -50,64 +49,65 @@ impl Exchange {
     }
 }
 
-/// How alike two answers have to be.
+/// How closely a current response must match a released one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Likeness {
-    /// All that was there is there, with its value.
+    /// Every released field must be present with the same value.
     Values,
-    /// All that was there is there, with a value of the same type.
+    /// Every released field must be present with a value of the same type.
     Form,
 }
 
-/// What `today` lacks of `released`, a line for each, with its path. It may have more.
-pub fn lacks(today: &Value, released: &Value, likeness: Likeness) -> Vec<String> {
-    let mut found = Vec::new();
-    compare("", today, released, likeness, &mut found);
-    found
+/// Describes each field of `released` that is missing or different in `current`, with its path. Additional fields are
+/// allowed.
+pub fn lacks(current: &Value, released: &Value, mode: Likeness) -> Vec<String> {
+    let mut differences = Vec::new();
+    compare("", current, released, mode, &mut differences);
+    differences
 }
 
 fn compare(
     path: &str,
-    today: &Value,
+    current: &Value,
     released: &Value,
-    likeness: Likeness,
-    found: &mut Vec<String>,
+    mode: Likeness,
+    differences: &mut Vec<String>,
 ) {
-    match (today, released) {
-        (Value::Object(today), Value::Object(released)) => {
+    match (current, released) {
+        (Value::Object(current), Value::Object(released)) => {
             for (key, released) in released {
                 let path = format!("{path}.{key}");
-                match today.get(key) {
-                    Some(today) => compare(&path, today, released, likeness, found),
-                    None => found.push(format!("{path} is missing")),
+                match current.get(key) {
+                    Some(current) => compare(&path, current, released, mode, differences),
+                    None => differences.push(format!("{path} is missing")),
                 }
             }
         }
-        (Value::Array(today), Value::Array(released)) => {
-            if today.len() < released.len() {
-                let (today, released) = (today.len(), released.len());
-                found.push(format!("{path} has {today} of {released} elements"));
+        (Value::Array(current), Value::Array(released)) => {
+            if current.len() < released.len() {
+                let (current, released) = (current.len(), released.len());
+                differences.push(format!("{path} has {current} of {released} elements"));
             }
-            // What came since may stand before it, as in a history.
-            let is_there = |released| {
-                let is_it = |today| lacks(today, released, likeness).is_empty();
-                today.iter().any(is_it)
+            // Newer elements may precede the released ones, as in a history.
+            let is_present = |released| {
+                let is_match = |current| lacks(current, released, mode).is_empty();
+                current.iter().any(is_match)
             };
-            for (index, (now, released)) in today.iter().zip(released).enumerate() {
-                if !is_there(released) {
+            for (index, (element, released)) in current.iter().zip(released).enumerate() {
+                if !is_present(released) {
                     let path = format!("{path}[{index}]");
-                    compare(&path, now, released, likeness, found);
+                    compare(&path, element, released, mode, differences);
                 }
             }
         }
-        _ if likeness == Likeness::Form && is_alike(today, released) => {}
-        _ if today == released => {}
-        _ => found.push(format!("{path} is {today}, but was {released}")),
+        _ if mode == Likeness::Form && is_alike(current, released) => {}
+        _ if current == released => {}
+        _ => differences.push(format!("{path} is {current}, but was {released}")),
     }
 }
 
-fn is_alike(one: &Value, other: &Value) -> bool {
-    std::mem::discriminant(one) == std::mem::discriminant(other)
+fn is_alike(left: &Value, right: &Value) -> bool {
+    std::mem::discriminant(left) == std::mem::discriminant(right)
 }
 
 #[cfg(test)]
@@ -117,36 +117,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn more_is_no_lack() {
+    fn additional_fields_are_compatible() {
         let released = json!({"nodes": [{"id": "lb1", "up": true}], "at": 5});
-        let today = json!({"nodes": [{"id": "lb1", "up": true, "x": 1}, {}], "at": 5, "y": null});
+        let current = json!({"nodes": [{"id": "lb1", "up": true, "x": 1}, {}], "at": 5, "y": null});
         assert_eq!(
-            lacks(&today, &released, Likeness::Values),
+            lacks(&current, &released, Likeness::Values),
             Vec::<String>::new()
         );
     }
 
     #[test]
-    fn what_came_since_may_stand_before_it() {
+    fn new_array_elements_may_come_first() {
         let released = json!([{"revision": "1.2"}, {"revision": "1.1"}]);
-        let today = json!([{"revision": "2.1"}, {"revision": "1.2"}, {"revision": "1.1"}]);
+        let current = json!([{"revision": "2.1"}, {"revision": "1.2"}, {"revision": "1.1"}]);
         let none = Vec::<String>::new();
-        assert_eq!(lacks(&today, &released, Likeness::Values), none);
-        let lost = json!([{"revision": "2.1"}, {"revision": "1.2"}]);
-        assert_ne!(lacks(&lost, &released, Likeness::Values), none);
+        assert_eq!(lacks(&current, &released, Likeness::Values), none);
+        let incomplete = json!([{"revision": "2.1"}, {"revision": "1.2"}]);
+        assert_ne!(lacks(&incomplete, &released, Likeness::Values), none);
     }
 
     #[test]
-    fn what_is_gone_or_different_is_named() {
+    fn missing_and_changed_fields_are_reported() {
         let released = json!({"nodes": [{"id": "lb1"}, {"id": "lb2"}], "at": 5, "by": "ada"});
-        let today = json!({"nodes": [{"name": "lb1"}], "at": 6, "by": 7});
-        let form = [
+        let current = json!({"nodes": [{"name": "lb1"}], "at": 6, "by": 7});
+        let expected = [
             ".nodes has 1 of 2 elements",
             ".nodes[0].id is missing",
             ".by is 7, but was \"ada\"",
         ];
-        assert_eq!(lacks(&today, &released, Likeness::Form), form);
-        let values = lacks(&today, &released, Likeness::Values);
+        assert_eq!(lacks(&current, &released, Likeness::Form), expected);
+        let values = lacks(&current, &released, Likeness::Values);
         assert!(
             values.contains(&".at is 6, but was 5".to_owned()),
             "{values:?}"

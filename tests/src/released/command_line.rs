@@ -1,21 +1,21 @@
-//! The command lines that a `hafleet` program takes, read from its own help.
+//! Derives the command lines that a `hafleet` binary accepts from its help output.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
 
-/// Options stand this far from the edge at most; what is said of them, further.
+/// The maximum indentation of an option in the help. Descriptions are indented further.
 const INDENT: usize = 6;
 
-/// Each command by itself, and with each way to give one of its options. The latter lines end in `--help`, so that they are
-/// whole without what else the command needs.
+/// Returns a command line for each command, and one for each spelling of each of its options. The latter end in
+/// `--help`, so that they parse without the command's required arguments.
 ///
 /// # Panics
-/// When an argument is of a kind for which no example is known here.
+/// Panics if an argument has a value name for which no example is defined.
 pub fn offered(program: &Path) -> BTreeSet<String> {
     let mut lines = BTreeSet::new();
-    let everywhere = options(&help(program, &[]));
-    walk(program, &[], &everywhere, &mut lines);
+    let global_options = options(&help(program, &[]));
+    walk(program, &[], &global_options, &mut lines);
     lines
 }
 
@@ -24,41 +24,42 @@ fn help(program: &Path, path: &[String]) -> String {
     String::from_utf8(output.expect("binary should start").stdout).expect("help should be UTF-8")
 }
 
-/// Options that go with every command, `everywhere`, are a single line of each. The first help alone has them.
-fn walk(program: &Path, path: &[String], everywhere: &[HelpOption], lines: &mut BTreeSet<String>) {
+/// Adds the lines of the command at `path` and its subcommands. Only the top-level help lists `global_options`, and
+/// each subcommand gets a single line with all of them.
+fn walk(program: &Path, path: &[String], global_options: &[HelpOption], lines: &mut BTreeSet<String>) {
     let help = help(program, path);
-    let mut own = options(&help);
-    own.retain(|option| path.is_empty() || !everywhere.contains(option));
-    let own = own.iter().flat_map(HelpOption::ways);
-    let common = everywhere.iter().filter(|_| !path.is_empty());
-    let common = common.filter_map(|option| option.ways().pop());
-    let common = common.collect::<Vec<_>>().join(" ");
-    for way in own.chain(Some(common).filter(|all| !all.is_empty())) {
-        let words = path.iter().map(String::as_str);
-        let words: Vec<_> = words.chain([way.as_str(), "--help"]).collect();
-        lines.insert(words.join(" "));
+    let mut local_options = options(&help);
+    local_options.retain(|option| path.is_empty() || !global_options.contains(option));
+    let local_options = local_options.iter().flat_map(HelpOption::ways);
+    let global_arguments = global_options.iter().filter(|_| !path.is_empty());
+    let global_arguments = global_arguments.filter_map(|option| option.ways().pop());
+    let global_arguments = global_arguments.collect::<Vec<_>>().join(" ");
+    for spelling in local_options.chain(Some(global_arguments).filter(|joined| !joined.is_empty())) {
+        let arguments = path.iter().map(String::as_str);
+        let arguments: Vec<_> = arguments.chain([spelling.as_str(), "--help"]).collect();
+        lines.insert(arguments.join(" "));
     }
     for command in commands(&help) {
-        walk(program, &[path, &[command]].concat(), everywhere, lines);
+        walk(program, &[path, &[command]].concat(), global_options, lines);
     }
     if !help.contains(" <COMMAND>") {
         lines.extend(calls(path, &help));
     }
 }
 
-/// Those under a heading of their own, of which the first help has several.
+/// Returns the subcommands in `help`. The top-level help groups them under several headings.
 fn commands(help: &str) -> Vec<String> {
     let mut names = Vec::new();
     let mut is_list = false;
     for line in help.lines() {
-        let Some(listed) = line.strip_prefix("  ") else {
+        let Some(entry) = line.strip_prefix("  ") else {
             let is_other = ["Options", "Arguments", "Examples"]
                 .iter()
                 .any(|heading| line.starts_with(heading));
             is_list = line.ends_with(':') && !is_other;
             continue;
         };
-        let name = listed.split(' ').next().unwrap_or_default();
+        let name = entry.split(' ').next().unwrap_or_default();
         if is_list && !name.is_empty() && name != "help" {
             names.push(name.to_owned());
         }
@@ -66,51 +67,52 @@ fn commands(help: &str) -> Vec<String> {
     names
 }
 
-/// What stands behind `Usage:`, with examples: without what may be left out, and with it.
+/// Fills the `Usage:` line with example values, once without and once with the optional arguments.
 fn calls(path: &[String], help: &str) -> [String; 2] {
     let usage = help.lines().find_map(|line| line.strip_prefix("Usage: "));
-    let words = usage.unwrap_or_default().split(' ').skip(1 + path.len());
-    let words: Vec<_> = match path.join(" ").as_str() {
-        // One of several options is needed.
+    let tokens = usage.unwrap_or_default().split(' ').skip(1 + path.len());
+    let tokens: Vec<_> = match path.join(" ").as_str() {
+        // One of several options is required.
         "pki issue" => vec!["--out", "<DIR>", "--node", "<ID>"],
         "pki revoke" => vec!["--node", "<ID>"],
         // The argument is optional only with `--all` or `--account-key`.
         "certificate renew" => vec!["<NAME>"],
         "certificate issuer put" => vec!["<URL>"],
-        // Commands are lines of their own, also where one need not be given.
-        _ => words
-            .filter(|word| !matches!(*word, "[OPTIONS]" | "[COMMAND]"))
+        // Subcommands get their own lines, even if they are optional.
+        _ => tokens
+            .filter(|token| !matches!(*token, "[OPTIONS]" | "[COMMAND]"))
             .collect(),
     };
-    [false, true].map(|with_all| {
-        let words = words
+    [false, true].map(|with_optional| {
+        let tokens = tokens
             .iter()
-            .filter(|word| with_all || !word.starts_with('[') && !word.ends_with(']'));
-        let words = words.map(|word| match word.trim_matches(['[', ']', '.']) {
+            .filter(|token| with_optional || !token.starts_with('[') && !token.ends_with(']'));
+        let tokens = tokens.map(|token| match token.trim_matches(['[', ']', '.']) {
             "--" => "--",
             option if option.starts_with("--") => option,
-            kind => {
-                let kind = kind.trim_matches(['<', '>', '.']);
-                first_value(help, kind).unwrap_or_else(|| example(kind))
+            value_name => {
+                let value_name = value_name.trim_matches(['<', '>', '.']);
+                first_value(help, value_name).unwrap_or_else(|| example(value_name))
             }
         });
         let path = path.iter().map(String::as_str);
-        path.chain(words).collect::<Vec<_>>().join(" ")
+        path.chain(tokens).collect::<Vec<_>>().join(" ")
     })
 }
 
-/// What an argument `kind` may be, where the help lists that: `  [NAME]  One alone [possible values: shop, site]`.
-fn first_value<'h>(help: &'h str, kind: &str) -> Option<&'h str> {
+/// Returns the first possible value of the argument `value_name`, from a line such as `[NAME] ... [possible values:
+/// shop, site]`.
+fn first_value<'h>(help: &'h str, value_name: &str) -> Option<&'h str> {
     let argument = help.lines().map(str::trim_start).find(|line| {
         let name = line.strip_prefix(['[', '<']);
-        let rest = name.and_then(|name| name.strip_prefix(kind));
+        let rest = name.and_then(|name| name.strip_prefix(value_name));
         rest.is_some_and(|rest| rest.starts_with([']', '>']))
     });
     let (_, values) = argument?.split_once("[possible values: ")?;
     values.split([',', ']']).next()
 }
 
-/// An option as the help has it: `-m, --comment <TEXT>`, `--wait [<DURATION>]`.
+/// An option in the help output, such as `-m, --comment <TEXT>` or `--wait [<DURATION>]`.
 #[derive(PartialEq)]
 struct HelpOption {
     head: String,
@@ -119,31 +121,31 @@ struct HelpOption {
 
 fn options(help: &str) -> Vec<HelpOption> {
     let mut options: Vec<HelpOption> = Vec::new();
-    let mut said = String::new();
-    // What is said of the last one ends with an empty line.
+    let mut description = String::new();
+    // The trailing empty line terminates the description of the last option.
     for line in help.lines().chain([""]) {
         let text = line.trim_start();
         let is_option = text.starts_with('-') && line.len() - text.len() <= INDENT;
         if is_option || text.is_empty() {
             if let Some(last) = options.last_mut() {
-                last.values.extend(possible_values(&said));
+                last.values.extend(possible_values(&description));
             }
-            said.clear();
+            description.clear();
         }
         if is_option {
-            let head = text.split("  ").next().unwrap_or_default();
+            let signature = text.split("  ").next().unwrap_or_default();
             options.push(HelpOption {
-                head: head.to_owned(),
+                head: signature.to_owned(),
                 values: Vec::new(),
             });
         }
-        said = format!("{said} {text}");
+        description = format!("{description} {text}");
     }
     options
 }
 
-fn possible_values(said: &str) -> Vec<String> {
-    let values = said.split_once("[possible values: ");
+fn possible_values(description: &str) -> Vec<String> {
+    let values = description.split_once("[possible values: ");
     let values = values.and_then(|(_, rest)| rest.split_once(']'));
     let values = values.map_or("", |(values, _)| values).split(", ");
     let values = values.filter(|value| !value.is_empty());
@@ -152,29 +154,29 @@ fn possible_values(said: &str) -> Vec<String> {
 
 impl HelpOption {
     fn ways(&self) -> Vec<String> {
-        let (names, kind) = match self.head.split_once(['<', '[']) {
-            Some((names, kind)) => (names, Some(kind)),
+        let (names, value_name) = match self.head.split_once(['<', '[']) {
+            Some((names, value_name)) => (names, Some(value_name)),
             None => (self.head.as_str(), None),
         };
-        let is_bare = kind.is_none() || self.head.contains('[');
-        let kind = kind.map(|kind| kind.trim_matches(['<', '>', ']', '.']));
-        let values = match kind {
-            Some(kind) if self.values.is_empty() => vec![example(kind)],
+        let allows_no_value = value_name.is_none() || self.head.contains('[');
+        let value_name = value_name.map(|value_name| value_name.trim_matches(['<', '>', ']', '.']));
+        let values = match value_name {
+            Some(value_name) if self.values.is_empty() => vec![example(value_name)],
             Some(_) => self.values.iter().map(String::as_str).collect(),
             None => Vec::new(),
         };
         let names = names.split(", ").map(str::trim);
-        let ways = names.flat_map(|name| {
+        let spellings = names.flat_map(|name| {
             let with_value = values.iter().map(move |value| format!("{name} {value}"));
-            with_value.chain(is_bare.then(|| name.to_owned()))
+            with_value.chain(allows_no_value.then(|| name.to_owned()))
         });
-        ways.collect()
+        spellings.collect()
     }
 }
 
-/// A value of the kind that the help calls so.
-fn example(kind: &str) -> &'static str {
-    match kind {
+/// Returns a valid value for the placeholder `value_name`.
+fn example(value_name: &str) -> &'static str {
+    match value_name {
         "BACKEND" => "app",
         "CMD" => "true",
         "DIR" | "FILE" | "ID" | "NAME" | "NAMES" | "NODE" | "PATH" | "TEXT" => "x",

@@ -1,7 +1,7 @@
-//! The fleet that a release left behind, with agents of the program under test in the place of that release's.
+//! Restores the stored fleet of a release and runs it with the binary under test.
 //!
-//! It lives in a namespace of its own, since its addresses are fixed, and in the time of the release, since its certificates
-//! end.
+//! The fleet runs in its own namespace, because its addresses are fixed, and with a fake clock, because its
+//! certificates expire.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -24,40 +24,38 @@ use crate::machine::hafleet;
 use crate::namespace::Namespace;
 use crate::scratch::Scratch;
 
-/// The archive of a release in which its fleet is.
+/// The archive that contains a release's fleet.
 pub const ARCHIVE: &str = "fleet.tar.gz";
-/// The archive of one that `hafleet init` has made.
+/// The archive of a fleet created by `hafleet init`.
 pub const MADE_BY_INIT: &str = "by-init.tar.gz";
-/// What stands in its text files for the directory that it is unpacked to.
+/// The placeholder in the archive's text files for the directory that it is unpacked into.
 pub const PLACE: &str = "@DIR@";
-/// Its nodes.
 const NODES: [&str; 3] = ["lb1", "lb2", "lb3"];
-/// The port of its servers.
 const SERVER_PORT: u16 = 9000;
-/// Where the first node listens for callers of lb-agent.
+/// The lb-agent-compatible API of the first node.
 const LB_AGENT: &str = "http://127.0.0.1:6666";
-/// How long the fleet may take to be whole.
+/// The time allowed for the fleet to become ready.
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Three load balancers on 127.0.0.11 to 13, and the servers of their spec.
+/// Three nodes on 127.0.0.11 to 127.0.0.13, and the backend servers of their spec.
 #[derive(Debug)]
 pub struct OldFleet {
     agents: Vec<Child>,
     servers: Vec<Backend>,
-    /// Of all that runs here.
+    /// The fake clock's environment, for agents and commands.
     environment: BTreeMap<String, String>,
     namespace: Namespace,
     scratch: Scratch,
 }
 
 impl OldFleet {
-    /// Unpacks the fleet of `release` and starts its agents at the time `now`. The first one listens for callers of lb-agent,
-    /// and tells them of the backend `site`.
+    /// Unpacks the fleet of `release` and starts its agents with their clocks set to `now`. The first agent serves the
+    /// lb-agent-compatible API for the backend `site`.
     pub fn start(release: &Release, now: Timestamp) -> Self {
         let scratch = Scratch::new();
-        let fleet = scratch.directory("fleet");
+        let fleet_dir = scratch.directory("fleet");
         // Agents must regenerate HAProxy's certificates and keepalived's configuration from their stores.
-        let unpacked = Command::new("tar")
+        let status = Command::new("tar")
             .args([
                 "--no-same-owner",
                 "--exclude=*/haproxy/certificates/*",
@@ -66,28 +64,28 @@ impl OldFleet {
             ])
             .arg(release.path(ARCHIVE))
             .arg("-C")
-            .arg(&fleet)
+            .arg(&fleet_dir)
             .status();
-        assert!(unpacked.expect("tar should start").success(), "{release:?}");
-        replace(&fleet, PLACE, &fleet.display().to_string());
-        let file = scratch.path().join("clock");
-        let ahead = now.as_second() - Timestamp::now().as_second();
-        let mut started = Self {
+        assert!(status.expect("tar should start").success(), "{release:?}");
+        replace(&fleet_dir, PLACE, &fleet_dir.display().to_string());
+        let clock_file = scratch.path().join("clock");
+        let offset_secs = now.as_second() - Timestamp::now().as_second();
+        let mut fleet = Self {
             agents: Vec::new(),
             servers: Vec::new(),
-            environment: clock::showing(&file, ahead),
+            environment: clock::showing(&clock_file, offset_secs),
             namespace: Namespace::new("released"),
             scratch,
         };
-        add_vip_subnet(&started.namespace);
-        for last in 21..=24 {
-            let address = SocketAddr::from(([127, 0, 0, last], SERVER_PORT));
-            let server = Backend::start(&started.namespace, address, "a server");
-            started.servers.push(server);
+        add_vip_subnet(&fleet.namespace);
+        for last_octet in 21..=24 {
+            let address = SocketAddr::from(([127, 0, 0, last_octet], SERVER_PORT));
+            let server = Backend::start(&fleet.namespace, address, "a server");
+            fleet.servers.push(server);
         }
-        NODES.into_iter().for_each(|node| started.start_agent(node));
-        started.wait_whole();
-        started
+        NODES.into_iter().for_each(|node| fleet.start_agent(node));
+        fleet.wait_whole();
+        fleet
     }
 
     fn start_agent(&mut self, node: &str) {
@@ -108,7 +106,7 @@ impl OldFleet {
         self.agents.push(self.namespace.spawn(&mut command));
     }
 
-    /// Until everybody is there, somebody leads, and every HAProxy runs the spec.
+    /// Waits until all nodes are up, a leader is elected, and every HAProxy runs the spec.
     fn wait_whole(&self) {
         wait_for("the restored fleet is ready", LIMIT, || {
             let logs = NODES
@@ -119,21 +117,20 @@ impl OldFleet {
                 return Err(format!("{status}\n{logs}"));
             }
             let status: v1::FleetStatus = status.json();
-            let serves = |node: &v1::NodeStatus| {
+            let is_serving = |node: &v1::NodeStatus| {
                 let state = node.apply.as_ref().map(v1::ApplyStatus::state);
                 let is_canary = !node.tries.is_empty();
                 (state == Some(apply_status::State::Applied) || is_canary) && !node.settling
             };
-            let leads = |leadership: v1::Leadership| !leadership.leader.is_empty();
-            let is_whole = status.nodes.iter().filter(|node| serves(node)).count() == NODES.len()
-                && status.leadership.clone().is_some_and(leads);
-            is_whole
+            let has_leader = |leadership: v1::Leadership| !leadership.leader.is_empty();
+            let is_ready = status.nodes.iter().filter(|node| is_serving(node)).count() == NODES.len()
+                && status.leadership.clone().is_some_and(has_leader);
+            is_ready
                 .then_some(())
                 .ok_or_else(|| format!("{status:#?}\n{logs}"))
         });
     }
 
-    /// Where it is.
     pub fn directory(&self) -> PathBuf {
         self.scratch.path().join("fleet")
     }
@@ -143,7 +140,7 @@ impl OldFleet {
     }
 
     fn client(&self) -> Client<'_> {
-        let endpoint = |last| format!("{}:{PORT}", Ipv4Addr::new(127, 0, 0, last));
+        let endpoint = |last_octet| format!("{}:{PORT}", Ipv4Addr::new(127, 0, 0, last_octet));
         Client {
             namespace: Some(&self.namespace),
             endpoints: vec![endpoint(11), endpoint(12)],
@@ -159,38 +156,40 @@ impl OldFleet {
         self.client().finish(curl).stdout
     }
 
-    /// Runs `hafleet` with `arguments` as its administrator.
+    /// Runs `hafleet` with `arguments` as the fleet's admin.
     pub fn run(&self, arguments: &[&str]) -> Finished {
         self.client().run_with(arguments, |command| {
             command.envs(&self.environment);
         })
     }
 
-    /// What `hafleet` with the words `command` answers in JSON, be it that it fails. [`PLACE`] stands for the fleet's directory.
+    /// Runs `hafleet` with the arguments `command`, and records its JSON output even if it fails. [`DIR_PLACEHOLDER`]
+    /// is replaced with the fleet's directory.
     pub fn ask(&self, command: &[String]) -> Answer {
         let directory = self.directory().display().to_string();
-        let words = command.iter().map(|word| word.replace(PLACE, &directory));
-        let words: Vec<_> = words.collect();
-        let words = words.iter().map(String::as_str);
-        let finished = self.run(&words.chain(["--output", "json"]).collect::<Vec<_>>());
-        let answer = match finished.stdout.as_str() {
-            "" => finished.stderr.lines().last().unwrap_or_default(),
-            printed => printed,
+        let arguments = command.iter().map(|argument| argument.replace(PLACE, &directory));
+        let arguments: Vec<_> = arguments.collect();
+        let arguments = arguments.iter().map(String::as_str);
+        let output = self.run(&arguments.chain(["--output", "json"]).collect::<Vec<_>>());
+        let json = match output.stdout.as_str() {
+            "" => output.stderr.lines().last().unwrap_or_default(),
+            stdout => stdout,
         };
         Answer {
             command: command.to_vec(),
-            exit_status: finished.code.expect("command should not be killed by a signal"),
-            answer: serde_json::from_str(answer)
-                .unwrap_or_else(|error| panic!("{error} in {finished}")),
+            exit_status: output.code.expect("command should not be killed by a signal"),
+            answer: serde_json::from_str(json)
+                .unwrap_or_else(|error| panic!("{error} in {output}")),
         }
     }
 
-    /// Sends what `request` has sent to the first node's listener for callers of lb-agent.
+    /// Sends the request of a recorded exchange to the first node's lb-agent-compatible API, and returns the new
+    /// exchange.
     pub fn send(&self, request: &Exchange) -> Exchange {
         let Exchange {
             method, path, body, ..
         } = request;
-        let sent = self.scratch.file("sent", body);
+        let body_file = self.scratch.file("sent", body);
         let mut curl = Command::new("curl");
         curl.args([
             "-sS",
@@ -203,14 +202,14 @@ impl OldFleet {
         ]);
         if !body.is_empty() {
             curl.arg("--data-binary")
-                .arg(format!("@{}", sent.display()));
+                .arg(format!("@{}", body_file.display()));
         }
         curl.arg(format!("{LB_AGENT}{path}"));
-        let finished = self.client().finish(curl).expect_code(0);
-        let (answer, status) = finished.stdout.rsplit_once('\n').expect("curl should print the status code");
+        let output = self.client().finish(curl).expect_code(0);
+        let (response, status) = output.stdout.rsplit_once('\n').expect("curl should print the status code");
         Exchange {
             status: status.parse().expect("curl should print the status code"),
-            answer: serde_json::from_str(answer).expect("response should be JSON"),
+            answer: serde_json::from_str(response).expect("response should be JSON"),
             ..request.clone()
         }
     }
@@ -236,9 +235,9 @@ pub fn add_vip_subnet(namespace: &Namespace) {
     }
 }
 
-/// Writes `to` where text files below `folder` have `from`.
-pub fn replace(folder: &Path, from: &str, to: &str) {
-    for entry in fs::read_dir(folder).expect("directory should be accessible").flatten() {
+/// Replaces `from` with `to` in all text files below `directory`.
+pub fn replace(directory: &Path, from: &str, to: &str) {
+    for entry in fs::read_dir(directory).expect("directory should be accessible").flatten() {
         let path = entry.path();
         if path.is_dir() {
             replace(&path, from, to);

@@ -1,10 +1,10 @@
-//! What earlier releases offered and stored, as `tests/released` keeps it: a folder for each.
+//! Backward compatibility checks against the snapshots in `tests/released`, which has one directory per release.
 //!
-//! - [`fleet`]: the fleet that a release left behind, with agents of the program under test.
-//! - [`answers`]: what a fleet answers, and what is missing in one answer that was in another.
-//! - [`command_line`]: the command lines that a program takes.
-//! - [`protocol`]: messages, fields and calls, and what has become of them.
-//! - [`schema`]: the properties of a spec, likewise.
+//! - [`fleet`]: restores a release's stored fleet and runs it with the binary under test.
+//! - [`responses`]: recorded responses, and their comparison with current ones.
+//! - [`command_line`]: the command lines that a binary accepts.
+//! - [`protocol`]: the protobuf messages, fields and RPCs.
+//! - [`schema`]: the properties of the spec.
 
 pub mod answers;
 pub mod command_line;
@@ -23,20 +23,20 @@ use serde_json::Value;
 
 use crate::machine::repository;
 
-/// One release.
+/// The snapshot directory of one release.
 #[derive(Debug, Clone)]
 pub struct Release {
     directory: PathBuf,
 }
 
 impl Release {
-    /// All that are kept.
+    /// Returns all release snapshots, sorted by name.
     ///
     /// # Panics
-    /// When there is none.
+    /// Panics if there are none.
     pub fn all() -> Vec<Self> {
-        let kept = fs::read_dir(Self::folder()).expect("tests/released should be readable");
-        let directories = kept.flatten().map(|entry| entry.path());
+        let entries = fs::read_dir(Self::folder()).expect("tests/released should be readable");
+        let directories = entries.flatten().map(|entry| entry.path());
         let mut directories: Vec<_> = directories.filter(|path| path.is_dir()).collect();
         directories.sort();
         assert!(!directories.is_empty(), "tests/released contains no releases");
@@ -46,7 +46,7 @@ impl Release {
             .collect()
     }
 
-    /// The one called `name`, which may have to be made yet.
+    /// Returns the release called `name`, whose directory need not exist yet.
     pub fn named(name: &str) -> Self {
         Self {
             directory: Self::folder().join(name),
@@ -64,64 +64,63 @@ impl Release {
         repository().join("tests/released")
     }
 
-    /// Its name.
     pub fn name(&self) -> String {
         let name = self.directory.file_name().unwrap_or_default();
         name.to_string_lossy().into_owned()
     }
 
-    /// The path of one of its files.
+    /// Returns the path of `file` in the snapshot.
     pub fn path(&self, file: &str) -> PathBuf {
         self.directory.join(file)
     }
 
-    /// One of its files.
+    /// Reads `file` as text.
     pub fn text(&self, file: &str) -> String {
         read(&self.path(file))
     }
 
-    /// One of its files, of JSON.
+    /// Reads `file` as JSON.
     pub fn json<T: DeserializeOwned>(&self, file: &str) -> T {
         let path = self.path(file);
         serde_json::from_str(&read(&path))
             .unwrap_or_else(|error| panic!("{}: {error}", path.display()))
     }
 
-    /// The lines of one of its files.
+    /// Reads `file` as a set of lines.
     pub fn lines(&self, file: &str) -> BTreeSet<String> {
         self.text(file).lines().map(str::to_owned).collect()
     }
 
-    /// When somebody last wrote to its fleet.
+    /// Returns the time of the last write to the release's stored fleet.
     pub fn last_write(&self) -> Timestamp {
         let stored: Value = self.json("stored.json");
-        let mut written = Vec::new();
-        find_times(&stored, &mut written);
-        written.into_iter().max().expect("stored.json should contain a write time")
+        let mut write_times = Vec::new();
+        find_times(&stored, &mut write_times);
+        write_times.into_iter().max().expect("stored.json should contain a write time")
     }
 
-    /// Writes one of its files, a line for each of `lines`.
+    /// Writes `lines` to `file`.
     pub fn keep_lines(&self, file: &str, lines: &BTreeSet<String>) {
         let lines: Vec<_> = lines.iter().map(String::as_str).collect();
         fs::write(self.path(file), lines.join("\n") + "\n").expect("release file should be writable");
     }
 
-    /// Writes one of its files as JSON that people can read.
+    /// Writes `value` to `file` as pretty-printed JSON.
     pub fn keep(&self, file: &str, value: &impl Serialize) {
         let text = serde_json::to_string_pretty(value).expect("value should serialize to JSON");
         fs::write(self.path(file), text + "\n").expect("release file should be writable");
     }
 }
 
-/// All times in `value` at which a revision was written.
+/// Collects all `written_at` timestamps in `value`.
 fn find_times(value: &Value, times: &mut Vec<Timestamp>) {
     match value {
-        Value::Object(parts) => {
-            let time = parts.get("written_at").and_then(Value::as_str);
+        Value::Object(object) => {
+            let time = object.get("written_at").and_then(Value::as_str);
             times.extend(time.map(|time| time.parse::<Timestamp>().expect("timestamp should be valid")));
-            parts.values().for_each(|part| find_times(part, times));
+            object.values().for_each(|child| find_times(child, times));
         }
-        Value::Array(parts) => parts.iter().for_each(|part| find_times(part, times)),
+        Value::Array(items) => items.iter().for_each(|child| find_times(child, times)),
         _ => {}
     }
 }

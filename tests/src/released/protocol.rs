@@ -1,4 +1,4 @@
-//! What programs rely on in `proto/`: each field, value and call as a line of text.
+//! Lists each field, enum value and RPC in `proto/` as a line of text, for comparison across releases.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -9,48 +9,49 @@ use protox::prost_reflect::{
 
 use crate::machine::repository;
 
-/// The lines of all protocols, as they stand in `proto/`.
+/// Returns the lines for the current contents of `proto/`.
 ///
 /// # Panics
-/// When they cannot be compiled.
+/// Panics if the files do not compile.
 pub fn offered() -> BTreeSet<String> {
     let root = repository().join("proto");
     let mut files = Vec::new();
     find(&root, &mut files);
     let compiled = protox::compile(files, [&root]).expect("proto files should compile");
     let pool = DescriptorPool::from_file_descriptor_set(compiled).expect("descriptor set should be complete");
-    let ours = |package: &str| package.starts_with("hafleet.");
+    let is_hafleet_package = |package: &str| package.starts_with("hafleet.");
     let messages = pool.all_messages();
-    let messages = messages.filter(|message| ours(message.package_name()));
+    let messages = messages.filter(|message| is_hafleet_package(message.package_name()));
     let enums = pool.all_enums();
-    let enums = enums.filter(|values| ours(values.package_name()));
+    let enums = enums.filter(|descriptor| is_hafleet_package(descriptor.package_name()));
     let lines = messages.flat_map(|message| fields(&message));
-    let lines = lines.chain(enums.flat_map(|values| values_of(&values)));
+    let lines = lines.chain(enums.flat_map(|descriptor| values_of(&descriptor)));
     lines
         .chain(pool.services().flat_map(|service| calls(&service)))
         .collect()
 }
 
-fn find(folder: &PathBuf, files: &mut Vec<PathBuf>) {
-    for entry in std::fs::read_dir(folder)
+fn find(directory: &PathBuf, files: &mut Vec<PathBuf>) {
+    for entry in std::fs::read_dir(directory)
         .expect("proto directory should be readable")
         .flatten()
     {
         let path = entry.path();
         match path.extension() {
             _ if path.is_dir() => find(&path, files),
-            Some(ending) if ending == "proto" => files.push(path),
+            Some(extension) if extension == "proto" => files.push(path),
             _ => {}
         }
     }
 }
 
-/// `message PACKAGE.NAME: NUMBER FIELD TYPE`, and the message alone where it has none.
+/// Returns `message PACKAGE.NAME: NUMBER FIELD TYPE` for each field, and a line for the message itself, which may have
+/// no fields.
 fn fields(message: &MessageDescriptor) -> Vec<String> {
     let name = message.full_name();
     let field = |field: FieldDescriptor| {
-        let (number, own) = (field.number(), field.name());
-        format!("message {name}: {number} {own} {}", type_of(&field))
+        let (number, field_name) = (field.number(), field.name());
+        format!("message {name}: {number} {field_name} {}", type_of(&field))
     };
     let fields = message.fields().map(field);
     fields.chain([format!("message {name}")]).collect()
@@ -59,39 +60,39 @@ fn fields(message: &MessageDescriptor) -> Vec<String> {
 fn type_of(field: &FieldDescriptor) -> String {
     let kind = match field.kind() {
         Kind::Message(message) => message.full_name().to_owned(),
-        Kind::Enum(values) => values.full_name().to_owned(),
-        plain => format!("{plain:?}").to_lowercase(),
+        Kind::Enum(descriptor) => descriptor.full_name().to_owned(),
+        scalar => format!("{scalar:?}").to_lowercase(),
     };
     match field.containing_oneof() {
         _ if field.is_list() || field.is_map() => format!("{kind}, repeated"),
-        Some(choice) if !choice.is_synthetic() => format!("{kind}, one of {}", choice.name()),
+        Some(oneof) if !oneof.is_synthetic() => format!("{kind}, one of {}", oneof.name()),
         Some(_) => format!("{kind}, optional"),
         None => kind,
     }
 }
 
-/// `enum PACKAGE.NAME: NUMBER VALUE`.
-fn values_of(values: &EnumDescriptor) -> Vec<String> {
-    let name = values.full_name();
-    let value = values.values();
-    value
+/// Returns `enum PACKAGE.NAME: NUMBER VALUE` for each value.
+fn values_of(descriptor: &EnumDescriptor) -> Vec<String> {
+    let name = descriptor.full_name();
+    let values = descriptor.values();
+    values
         .map(|value| format!("enum {name}: {} {}", value.number(), value.name()))
         .collect()
 }
 
-/// `call PACKAGE.SERVICE/METHOD: REQUEST -> RESPONSE`.
+/// Returns `call PACKAGE.SERVICE/METHOD: REQUEST -> RESPONSE` for each RPC.
 fn calls(service: &ServiceDescriptor) -> Vec<String> {
-    let word = |is_stream| if is_stream { "stream " } else { "" };
-    let call = service.methods().map(|method| {
+    let stream_prefix = |is_stream| if is_stream { "stream " } else { "" };
+    let lines = service.methods().map(|method| {
         format!(
             "call {}/{}: {}{} -> {}{}",
             service.full_name(),
             method.name(),
-            word(method.is_client_streaming()),
+            stream_prefix(method.is_client_streaming()),
             method.input().full_name(),
-            word(method.is_server_streaming()),
+            stream_prefix(method.is_server_streaming()),
             method.output().full_name()
         )
     });
-    call.collect()
+    lines.collect()
 }

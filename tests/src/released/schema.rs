@@ -1,96 +1,98 @@
-//! What people rely on in a spec: each property, with what it takes, as a line of text, out of its JSON Schema.
+//! Lists each property of the spec's JSON Schema and its accepted values as lines of text, for comparison across
+//! releases.
 
 use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-/// Between the place of a property and that it has to be there.
+/// The suffix of a line that marks a property as required.
 const REQUIRED: &str = " is required";
 
-/// The lines of `schema`:
+/// Flattens `schema` into lines of three forms:
 ///
-/// - `frontends[].binds[].port: integer` says that a property takes any value of a type,
-/// - `backends[].balance: "source"` that it takes this one,
-/// - `frontends[].name is required` that it must not lack where the rest of its object is.
+/// - `frontends[].binds[].port: integer`: the property accepts any value of this type.
+/// - `backends[].balance: "source"`: the property accepts this value.
+/// - `frontends[].name is required`: the property must be present if its parent object is.
 pub fn offered(schema: &Value) -> BTreeSet<String> {
-    let mut walk = Walk {
+    let mut walker = Walk {
         schema,
         lines: BTreeSet::new(),
         under_way: Vec::new(),
     };
-    walk.see("", schema);
-    walk.lines
+    walker.see("", schema);
+    walker.lines
 }
 
-/// The lines of `released` that no longer hold where `today` does, and new ones that refuse a spec which was good.
-pub fn broken<'a>(released: &'a BTreeSet<String>, today: &'a BTreeSet<String>) -> Vec<&'a String> {
-    let (needed, taken): (BTreeSet<_>, BTreeSet<_>) =
+/// Returns the lines of `released` that `current` no longer accepts, and new requirements that would reject a
+/// previously valid spec.
+pub fn broken<'a>(released: &'a BTreeSet<String>, current: &'a BTreeSet<String>) -> Vec<&'a String> {
+    let (required, accepted): (BTreeSet<_>, BTreeSet<_>) =
         released.iter().partition(|line| line.ends_with(REQUIRED));
-    let is_taken = |line: &String| {
-        // Any text is taken where this one alone was.
-        let any = line
+    let is_accepted = |line: &String| {
+        // Accepting any string covers a specific string that was accepted before.
+        let any_string = line
             .split_once(": \"")
-            .map(|(place, _)| format!("{place}: string"));
-        today.contains(line) || any.is_some_and(|any| today.contains(&any))
+            .map(|(path, _)| format!("{path}: string"));
+        current.contains(line) || any_string.is_some_and(|any_string| current.contains(&any_string))
     };
-    let gone = taken.into_iter().filter(|line| !is_taken(line));
-    let was_there = |place: &str| {
-        let parent = place.rsplit_once('.').map_or("", |(parent, _)| parent);
+    let removed = accepted.into_iter().filter(|line| !is_accepted(line));
+    let parent_existed = |path: &str| {
+        let parent = path.rsplit_once('.').map_or("", |(parent, _)| parent);
         released.contains(&format!("{parent}: object"))
     };
-    let new = today.iter().filter(|line| {
-        let place = line.strip_suffix(REQUIRED);
-        place.is_some_and(was_there) && !needed.contains(line)
+    let newly_required = current.iter().filter(|line| {
+        let path = line.strip_suffix(REQUIRED);
+        path.is_some_and(parent_existed) && !required.contains(line)
     });
-    gone.chain(new).collect()
+    removed.chain(newly_required).collect()
 }
 
 struct Walk<'a> {
     schema: &'a Value,
     lines: BTreeSet<String>,
-    /// The definitions that are being looked at, so that one within itself ends somewhere.
+    /// The definitions that are being visited, to stop recursive references.
     under_way: Vec<&'a str>,
 }
 
 impl<'a> Walk<'a> {
-    fn see(&mut self, place: &str, part: &'a Value) {
-        if let Some(name) = part["$ref"].as_str() {
+    fn see(&mut self, path: &str, node: &'a Value) {
+        if let Some(name) = node["$ref"].as_str() {
             if !self.under_way.contains(&name) {
                 self.under_way.push(name);
-                let defined = self.schema.pointer(name.trim_start_matches('#'));
-                self.see(place, defined.expect("$ref should resolve"));
+                let definition = self.schema.pointer(name.trim_start_matches('#'));
+                self.see(path, definition.expect("$ref should resolve"));
                 self.under_way.pop();
             }
             return;
         }
-        for choice in ["anyOf", "oneOf", "allOf"] {
-            for part in part[choice].as_array().into_iter().flatten() {
-                self.see(place, part);
+        for combinator in ["anyOf", "oneOf", "allOf"] {
+            for node in node[combinator].as_array().into_iter().flatten() {
+                self.see(path, node);
             }
         }
-        let values = part["enum"].as_array().into_iter().flatten();
-        let values: Vec<_> = values.chain(part.get("const")).collect();
+        let values = node["enum"].as_array().into_iter().flatten();
+        let values: Vec<_> = values.chain(node.get("const")).collect();
         for value in &values {
-            self.lines.insert(format!("{place}: {value}"));
+            self.lines.insert(format!("{path}: {value}"));
         }
-        let types = match &part["type"] {
-            Value::String(one) => vec![one.as_str()],
-            Value::Array(some) => some.iter().filter_map(Value::as_str).collect(),
+        let types = match &node["type"] {
+            Value::String(type_name) => vec![type_name.as_str()],
+            Value::Array(type_names) => type_names.iter().filter_map(Value::as_str).collect(),
             _ => Vec::new(),
         };
-        for one in types.into_iter().filter(|_| values.is_empty()) {
-            self.lines.insert(format!("{place}: {one}"));
+        for type_name in types.into_iter().filter(|_| values.is_empty()) {
+            self.lines.insert(format!("{path}: {type_name}"));
         }
-        let required = part["required"].as_array().into_iter().flatten();
+        let required = node["required"].as_array().into_iter().flatten();
         for name in required.filter_map(Value::as_str) {
-            self.lines.insert(format!("{place}.{name}{REQUIRED}"));
+            self.lines.insert(format!("{path}.{name}{REQUIRED}"));
         }
-        for (name, part) in part["properties"].as_object().into_iter().flatten() {
-            self.see(&format!("{place}.{name}"), part);
+        for (name, node) in node["properties"].as_object().into_iter().flatten() {
+            self.see(&format!("{path}.{name}"), node);
         }
-        for (key, mark) in [("items", "[]"), ("additionalProperties", ".*")] {
-            if part[key].is_object() {
-                self.see(&format!("{place}{mark}"), &part[key]);
+        for (key, suffix) in [("items", "[]"), ("additionalProperties", ".*")] {
+            if node[key].is_object() {
+                self.see(&format!("{path}{suffix}"), &node[key]);
             }
         }
     }
@@ -122,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_schema_becomes_lines() {
+    fn schema_is_flattened_into_lines() {
         let lines = offered(&released());
         for line in [
             ".version: integer",
@@ -136,34 +138,34 @@ mod tests {
     }
 
     #[test]
-    fn what_refuses_a_good_spec_is_a_break_and_what_takes_more_is_none() {
+    fn only_narrowing_changes_are_breaking() {
         let breaks = |change: fn(&mut Value)| {
-            let mut today = released();
-            change(&mut today);
-            let (released, today) = (offered(&released()), offered(&today));
-            let broken = broken(&released, &today).into_iter();
+            let mut current = released();
+            change(&mut current);
+            let (released, current) = (offered(&released()), offered(&current));
+            let broken = broken(&released, &current).into_iter();
             broken.cloned().collect::<Vec<_>>()
         };
         let none: [&str; 0] = [];
         assert_eq!(breaks(|_| {}), none);
-        let more = |today: &mut Value| {
-            today["properties"]["name"] = json!({"type": "object", "required": ["text"]});
-            today["properties"]["version"]["type"] = json!(["integer", "string"]);
-            today["required"] = json!([]);
-            today["$defs"]["Server"]["properties"]["mode"] = json!({"type": "string"});
+        let widened = |current: &mut Value| {
+            current["properties"]["name"] = json!({"type": "object", "required": ["text"]});
+            current["properties"]["version"]["type"] = json!(["integer", "string"]);
+            current["required"] = json!([]);
+            current["$defs"]["Server"]["properties"]["mode"] = json!({"type": "string"});
         };
-        assert_eq!(breaks(more), none);
-        let renamed = |today: &mut Value| {
-            let servers = today["properties"].as_object_mut().unwrap();
+        assert_eq!(breaks(widened), none);
+        let renamed = |current: &mut Value| {
+            let servers = current["properties"].as_object_mut().unwrap();
             let servers = servers.remove("servers").unwrap();
-            today["properties"]["machines"] = servers;
+            current["properties"]["machines"] = servers;
         };
         assert!(breaks(renamed).contains(&".servers: array".to_owned()));
-        let needed = |today: &mut Value| today["$defs"]["Server"]["required"] = json!(["port"]);
-        assert_eq!(breaks(needed), [".servers[].port is required"]);
-        let closed = |today: &mut Value| {
-            today["$defs"]["Server"]["properties"]["mode"]["oneOf"] = json!([{"const": "tcp"}]);
+        let newly_required = |current: &mut Value| current["$defs"]["Server"]["required"] = json!(["port"]);
+        assert_eq!(breaks(newly_required), [".servers[].port is required"]);
+        let narrowed = |current: &mut Value| {
+            current["$defs"]["Server"]["properties"]["mode"]["oneOf"] = json!([{"const": "tcp"}]);
         };
-        assert_eq!(breaks(closed), [".servers[].mode: \"http\""]);
+        assert_eq!(breaks(narrowed), [".servers[].mode: \"http\""]);
     }
 }
