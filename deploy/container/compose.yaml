@@ -82,7 +82,7 @@ services:
         backends:
           - {name: web, sources: [docker: {port: ${WEB_PORT:-80}}]}
         SPEC
-        until hafleet spec get > /dev/null || hafleet apply /tmp/spec.yaml -m 'the first spec'; do sleep 1; done
+        until hafleet spec get > /dev/null || hafleet apply /tmp/spec.yaml -m 'initial spec'; do sleep 1; done
         until hafleet pki issuer --authority /identities/pki; do sleep 1; done
 
   # Your application.

@@ -2,7 +2,7 @@
 rule_files: [hafleet.rules.yml]
 evaluation_interval: 15s
 tests:
-  - name: an outage that grows is one, whoever tells it
+  - name: a spreading outage raises one alert, whichever node reports it
     interval: 15s
     input_series:
       - {series: 'hafleet_problem{fleet="shop",node="lb1",id="backend-down-on-some",subject="site",nodes="lb1",severity="critical"}', values: '1x8'}
@@ -19,11 +19,11 @@ tests:
               nodes: "lb1 "
               runbook: "hafleet explain backend-down-on-some"
     promql_expr_test:
-      - &one
+      - &single_alert
         expr: count(count_over_time(ALERTS{alertstate="firing", alertname!="HafleetNoAgent"}[20m]))
         eval_time: 20m
         exp_samples: [{labels: '{}', value: 1}]
-  - name: one that shrinks is one, too
+  - name: a shrinking outage raises one alert
     interval: 15s
     input_series:
       - {series: 'hafleet_problem_seen{fleet="shop",node="lb1",id="backend-down",subject="site",nodes="lb1,lb2,lb3",severity="critical"}', values: '1x8'}
@@ -38,14 +38,14 @@ tests:
               summary: "Fleet shop: site has no healthy servers on any load balancer"
               nodes: "lb1,lb2,lb3 "
               runbook: "hafleet explain backend-down"
-    promql_expr_test: [*one]
-  - name: so are servers that are DOWN on one load balancer, and then on all
+    promql_expr_test: [*single_alert]
+  - name: servers that are DOWN on one load balancer and then on all raise one alert
     interval: 15s
     input_series:
       - {series: 'hafleet_problem_seen{fleet="shop",node="lb1",id="lb-differs",subject="site",nodes="lb1",severity="warning"}', values: '1x24'}
       - {series: 'hafleet_problem_seen{fleet="shop",node="lb1",id="server-down",subject="site",nodes="lb1,lb2,lb3",severity="warning"}', values: '_x24 1x100'}
-    promql_expr_test: [*one]
-  - name: a second machine that is lost is heard of
+    promql_expr_test: [*single_alert]
+  - name: a second unreachable node raises its own alert
     interval: 15s
     input_series:
       - {series: 'hafleet_problem_seen{fleet="shop",node="lb1",id="node-silent",subject="",nodes="lb2",severity="warning"}', values: '1x100'}
@@ -54,7 +54,7 @@ tests:
       - expr: count by (nodes) (ALERTS{alertname="HafleetNodeSilent", alertstate="firing"})
         eval_time: 20m
         exp_samples: [{labels: '{nodes="lb2"}', value: 1}, {labels: '{nodes="lb3"}', value: 1}]
-  - name: a node that was cut off from the others says nothing of them
+  - name: problems reported by a partitioned node are ignored while the others have a quorum
     interval: 15s
     input_series:
       - {series: 'hafleet_has_majority{fleet="shop",node="lb1"}', values: '1x100'}
@@ -62,7 +62,7 @@ tests:
       - {series: 'hafleet_problem{fleet="shop",node="lb3",id="backend-down",subject="site",nodes="lb3",severity="critical"}', values: '1x100'}
     promql_expr_test:
       - {expr: 'ALERTS{alertname!="HafleetNoAgent"}', eval_time: 20m, exp_samples: []}
-  - name: the last one that is left is heard
+  - name: problems reported by the last remaining node raise alerts
     interval: 15s
     input_series:
       - {series: 'up{job="hafleet",instance="lb3"}', values: '1x100'}
@@ -72,7 +72,7 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 20m
         exp_samples: [{labels: '{alertname="HafleetBackendDown"}', value: 1}, {labels: '{alertname="HafleetNoMajority"}', value: 1}]
-  - name: nobody leads, and then nobody answers
+  - name: losing the leader and then all agents raises both alerts
     interval: 15s
     input_series:
       - {series: 'up{job="hafleet",instance="lb1"}', values: '1x20 0x100'}
@@ -90,7 +90,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations: {summary: "No hafleet agent is responding", runbook: "hafleet explain no-agent", description: "HAProxy keeps serving without its agent, but its health is unknown."}
-  - name: only agents that judge no certificate are judged by its end
+  - name: the certificate expiry fallback applies only to 0.2.0 agents
     interval: 5m
     input_series:
       - {series: 'hafleet_certificate_expiry_timestamp_seconds{fleet="old",node="lb1",use="traffic",name="www.pem"}', values: '1728000x6'}

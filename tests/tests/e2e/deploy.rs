@@ -113,7 +113,7 @@ const METADATA: &str = r#"
     *) echo Terminated ;;
 "#;
 
-const DRAINED: &str = "node drain lb1 --wait 5m --for 1d -m balancers terminates i-1";
+const DRAINED: &str = "node drain lb1 --wait 5m --for 1d -m balancers is terminating i-1";
 const COMPLETED: &str = "aws autoscaling complete-lifecycle-action --region eu-central-1 --lifecycle-hook-name drain \
                          --auto-scaling-group-name balancers --instance-id i-1 --lifecycle-action-result CONTINUE";
 
@@ -153,7 +153,7 @@ fn spot_instance_is_drained_within_the_interruption_notice() {
     stubs.stand_in("curl", INTERRUPTED);
     assert_ends(&stubs.run("aws/lifecycle-hook", &[], NODE), 0);
     let calls = stubs.told();
-    let drained = "hafleet node drain lb1 --wait 90s --for 1d -m EC2 takes back the Spot Instance";
+    let drained = "hafleet node drain lb1 --wait 90s --for 1d -m Spot Instance interruption";
     assert_eq!(calls, [drained]);
 }
 
@@ -172,9 +172,9 @@ fn instance_is_drained_while_in_the_warm_pool() {
     assert_ends(&stubs.run("aws/lifecycle-hook", &[], HOOK), 0);
     let calls = stubs.told();
     let expected = [
-        "hafleet node drain lb1 --wait 5m --for 1d -m balancers keeps i-1 in its warm pool",
+        "hafleet node drain lb1 --wait 5m --for 1d -m balancers is moving i-1 to its warm pool",
         COMPLETED,
-        "hafleet node undrain lb1 -m balancers has it in service",
+        "hafleet node undrain lb1 -m balancers put the instance in service",
         &format!("hafleet {DRAINED}"),
         COMPLETED,
     ];
@@ -204,11 +204,11 @@ fn instance_is_drained_while_in_standby() {
     assert!(stubs.mark().exists());
     assert_ends(&stubs.run("aws/lifecycle-hook", &[], HOOK), 0);
     let calls = stubs.told();
-    let standby_drain = "hafleet node drain lb1 -m balancers has it in Standby";
+    let standby_drain = "hafleet node drain lb1 -m balancers put the instance in Standby";
     let expected = [
         standby_drain,
         standby_drain,
-        "hafleet node undrain lb1 -m balancers has it in service",
+        "hafleet node undrain lb1 -m balancers put the instance in service",
         &format!("hafleet {DRAINED}"),
         COMPLETED,
     ];
@@ -227,7 +227,7 @@ fn hook_completes_after_a_failed_drain_and_retries_completion() {
     );
     let output = stubs.run("aws/lifecycle-hook", &[], HOOK);
     assert_ends(&output, 0);
-    assert!(String::from_utf8_lossy(&output.stderr).contains("draining ended with 4"));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("drain failed with exit status 4"));
     let calls = stubs.calls();
     let completed = calls.iter().filter(|call| *call == COMPLETED).count();
     assert_eq!(completed, 3, "{calls:#?}");
@@ -269,7 +269,7 @@ fn boot_reverts_the_shutdown_drain() {
     assert_eq!(stubs.calls(), Vec::<String>::new(), "there is no drain to revert");
 
     assert_ends(&stubs.run("systemd/hafleet-drain", &["stop"], NODE), 0);
-    let drained = "hafleet node drain lb1 --wait 5m -m the machine stops";
+    let drained = "hafleet node drain lb1 --wait 5m -m system shutdown";
     assert_eq!(stubs.calls(), [LOOKED, drained]);
     assert!(stubs.mark().exists());
 
@@ -281,7 +281,7 @@ fn boot_reverts_the_shutdown_drain() {
     assert!(stubs.mark().exists());
     stubs.stand_in("hafleet", "");
     assert_ends(&stubs.run("systemd/hafleet-drain", &["start"], NODE), 0);
-    let undrained = "hafleet node undrain lb1 -m the machine has started";
+    let undrained = "hafleet node undrain lb1 -m system boot";
     assert_eq!(stubs.calls(), [undrained]);
     assert!(!stubs.mark().exists());
 }

@@ -1,4 +1,4 @@
-- name: Say where each node is
+- name: Record each node's address for the seed list
   ansible.builtin.set_fact:
     hafleet_address: "{{ hafleet_address }}"
 
@@ -8,12 +8,12 @@
     dest: /var/cache/hafleet.deb
     mode: "0644"
 
-- name: Install it
+- name: Install the package
   ansible.builtin.apt:
     deb: /var/cache/hafleet.deb
     allow_downgrade: true
 
-- name: Make the directory of the node's certificate
+- name: Create the identity directory
   ansible.builtin.file:
     path: /etc/hafleet/identity
     state: directory
@@ -32,7 +32,7 @@
   no_log: true
   notify: Restart the agent
 
-- name: Write the agent's file
+- name: Write the agent configuration
   ansible.builtin.template:
     src: agent.toml.j2
     dest: /etc/hafleet/agent.toml
@@ -41,7 +41,7 @@
     mode: "0640"
   notify: Restart the agent
 
-- name: Check it, the certificate and the machine
+- name: Check the agent configuration, the certificate and the host
   ansible.builtin.command: hafleet agent --check
   changed_when: false
 
