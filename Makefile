@@ -1,9 +1,9 @@
-# hafleet: the commands that people and CI use. `make help` lists them.
+# Build, test and release commands for developers and CI. `make help` lists them.
 
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 CARGO ?= cargo
-# A session may keep builds elsewhere: CARGO_TARGET_DIR is respected everywhere.
+# Every target honours CARGO_TARGET_DIR.
 TARGET_DIR := $(or $(CARGO_TARGET_DIR),target)
 TOOLS := .tools
 PROFILE ?= dev
@@ -12,11 +12,11 @@ HAFLEET := $(abspath $(TARGET_DIR))/$(PROFILE_DIR)/hafleet
 # The binary without the `ec2` feature. It is a hard link, because Cargo writes both variants to $(HAFLEET).
 HAFLEET_WITHOUT_EC2 := $(abspath $(TARGET_DIR))/$(PROFILE_DIR)/without-ec2/hafleet
 
-# Programs and files that the build, the demo and the tests need, and the Debian and Ubuntu packages that have them.
-# etcd's client compiles its protocol when it is built.
+# System dependencies of the build, the demo and the tests, as PROGRAM:PACKAGE or /PATH:PACKAGE for Debian and Ubuntu.
+# The etcd-client crate needs protoc at build time.
 BUILD_PROGRAMS := cc:gcc protoc:protobuf-compiler /usr/include/google/protobuf/descriptor.proto:libprotobuf-dev
 RUN_PROGRAMS := $(BUILD_PROGRAMS) haproxy:haproxy iptables:iptables nft:nftables ip:iproute2
-# The library that gives a process a wall clock of its own, where Debian and Ubuntu have it.
+# Tests preload libfaketime to shift an agent's wall clock.
 FAKETIME := /usr/lib/$(shell uname -m)-linux-gnu/faketime/libfaketimeMT.so.1:libfaketime
 TEST_PROGRAMS := $(RUN_PROGRAMS) $(FAKETIME) etcd:etcd-server dockerd:docker.io openssl:openssl curl:curl python3:python3 knotd:knot keepalived:keepalived prometheus:prometheus chromedriver:chromium-driver
 
@@ -25,11 +25,11 @@ BUILD_MEMORY := 10
 EC2_NOTICE := the first build of the EC2 SDK takes several minutes and $(BUILD_MEMORY) GiB of memory
 
 .PHONY: help
-help: ## list these commands
+help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 22
 
 .PHONY: demo
-demo: deps build-without-ec2 ## run three load balancers on this machine; options: FOR=30s, NODES=5, DIR=somewhere
+demo: deps build-without-ec2 ## run three load balancers on this machine; options: FOR=30s, NODES=5, DIR=path
 	@$(HAFLEET_WITHOUT_EC2) demo $(if $(NODES),--nodes $(NODES)) $(if $(DIR),--dir $(DIR)) $(if $(FOR),--for $(FOR))
 
 .PHONY: demo-aws
@@ -38,61 +38,61 @@ demo-aws: deps build $(TOOLS)/venv/.complete ## run the demo with EC2 discovery 
 	@$(TOOLS)/venv/bin/python -I scripts/demo-aws $(HAFLEET)
 
 .PHONY: check
-check: format lint-workspace build-tests ## formatting, clippy, and the tests that need no root
+check: format lint-workspace build-tests ## check formatting, run clippy, and run the tests that do not need root
 	HAFLEET_BIN=$(HAFLEET) HAFLEET_PYTHON=$(abspath $(TOOLS))/venv/bin/python scripts/run-tests --unprivileged
 
 .PHONY: test
-test: build-tests ## run all tests; as root also whole fleets in network namespaces
+test: build-tests ## run all tests; as root, this includes the end-to-end tests in network namespaces
 	HAFLEET_BIN=$(HAFLEET) HAFLEET_PYTHON=$(abspath $(TOOLS))/venv/bin/python scripts/run-tests
 
 .PHONY: build-tests
-build-tests: test-deps build-without-ec2 ## build the tests, and the binaries that they run
+build-tests: test-deps build-without-ec2 ## build the tests and the binaries that they run
 	@echo "building hafleet and its tests; $(EC2_NOTICE)"
 	$(CARGO) build --workspace --all-targets
 
 .PHONY: test-more
-test-more: explore fuzz simulate simulate-mutations test-long ## what takes longer than the tests, one after the other (an hour or two)
+test-more: explore fuzz simulate simulate-mutations test-long ## run explore, fuzz, simulate, simulate-mutations and test-long (1 to 2 hours)
 
 .PHONY: test-long
-test-long: test-deps build ## faults, attacks and health for as long as they would really last, and a fleet's years (45 minutes)
+test-long: test-deps build ## run the fault, attack and alert tests with realistic durations, and the multi-year fleet test (45 minutes)
 	HAFLEET_LONG=1 HAFLEET_BIN=$(HAFLEET) HAFLEET_PYTHON=$(abspath $(TOOLS))/venv/bin/python \
 	  $(CARGO) nextest run --profile long --run-ignored all -p hafleet-tests --test e2e \
 	  -E 'test(/^(publication_(faults|addresses|leaders)|partitions|elastic_ips|certificates_ordered|attack|years|alerts|generations)::/)'
 	$(MAKE) test-rollouts
 
 .PHONY: test-rollouts
-test-rollouts: test-deps build ## load balancers try specs while agents die, 20 times; FROM=… has an agent of that revision among them
+test-rollouts: test-deps build ## run 20 rollouts while killing agents; FROM=… includes an agent from that Git revision
 	$(if $(FROM),HAFLEET_PREVIOUS=$$(scripts/build-revision $(FROM))) HAFLEET_LONG=1 HAFLEET_BIN=$(HAFLEET) \
 	  $(CARGO) nextest run --profile long --run-ignored all -p hafleet-tests --test e2e -E 'test(/^rollout_faults::/)'
 
 .PHONY: lint
-lint: format lint-workspace lint-build-reuse lint-apart ## formatting and lints of all code
+lint: format lint-workspace lint-build-reuse lint-apart ## check formatting, and lint all code
 
 .PHONY: lint-workspace
-lint-workspace: build-deps # lints of what is shipped, and of its tests
+lint-workspace: build-deps # lint the workspace, including its tests
 	$(CARGO) clippy --workspace --all-targets -- -D warnings
 
 .PHONY: lint-build-reuse
-lint-build-reuse: # whether crates/workspace-hack is up to date
+lint-build-reuse: # check that crates/workspace-hack is up to date
 	scripts/check-build-reuse
 
 .PHONY: lint-apart
-lint-apart: build-deps # lints of the packages that are built apart from the workspace
+lint-apart: build-deps # lint the packages outside the workspace
 	$(CARGO) clippy --manifest-path tests/exhaustive/Cargo.toml --all-targets -- -D warnings
 	$(CARGO) clippy --manifest-path fuzz/Cargo.toml --all-targets -- -D warnings
 
 .PHONY: deny
-deny: $(TOOLS)/venv/.complete ## whether licences, sources and known vulnerabilities of the dependencies are as deny.toml has them
+deny: $(TOOLS)/venv/.complete ## check the licences, sources and security advisories of dependencies against deny.toml
 	@scripts/check-dependencies $(TOOLS)/venv/bin/cargo-deny
 
 .PHONY: format
-format: ## whether the code is formatted
+format: ## check formatting
 	$(CARGO) fmt --all --check
 	$(CARGO) fmt --manifest-path tests/exhaustive/Cargo.toml --check
 	$(CARGO) fmt --manifest-path fuzz/Cargo.toml --check
 
 .PHONY: bench
-bench: test-deps ## measure; ONLY=fleet, node, change, metrics, elb, discovery, dns, cluster, questions, dashboard, rollout, acme, reach, addresses, versions or limits for one group; writes bench-results.json. ONLY=build measures build times instead
+bench: test-deps ## run the benchmarks and write bench-results.json; ONLY=fleet, node, change, metrics, elb, discovery, dns, cluster, questions, dashboard, rollout, acme, reach, addresses, versions or limits selects one group. ONLY=build measures build times instead
 ifeq ($(ONLY),build)
 	@scripts/bench-build
 else
@@ -102,23 +102,23 @@ else
 endif
 
 .PHONY: simulate
-simulate: build-deps ## whole fleets under faults, by seed: SEEDS=100000 of them, FROM=0; ends with a line that counts them
+simulate: build-deps ## run deterministic fleet simulations with injected faults; options: SEEDS=10000, FROM=0 (the first seed)
 	$(CARGO) run --quiet --profile fast -p hafleet-simulation --bin simulate -- --seeds $(or $(SEEDS),10000) --from $(or $(FROM),0)
 
 .PHONY: simulate-mutations
-simulate-mutations: build-deps ## break one rule after the other on purpose, and see that the simulation notices: SEEDS=5000 each, FROM=0
+simulate-mutations: build-deps ## check that the simulation detects deliberately injected bugs; options: SEEDS=5000 per bug, FROM=0
 	$(CARGO) run --quiet --profile fast -p hafleet-simulation --bin simulate -- --flaws --seeds $(or $(SEEDS),5000) --from $(or $(FROM),0)
 
 .PHONY: explore
-explore: build-deps ## all that a small fleet can do; BOUNDS="--nodes 3 --claims 2 --writes 3 --depth 12" goes further
+explore: build-deps ## model-check a small fleet; BOUNDS="--nodes 3 --claims 2 --writes 3 --depth 12" widens the search
 	$(if $(BOUNDS),$(CARGO) run --quiet --release --manifest-path tests/exhaustive/Cargo.toml -- $(BOUNDS),$(CARGO) test --manifest-path tests/exhaustive/Cargo.toml -- --nocapture)
 
 .PHONY: lint-protocol
-lint-protocol: ## lint the protocol, and hold it against what was released (installs buf by npm)
+lint-protocol: ## lint the protobuf files, and check them for breaking changes (installs buf with npm)
 	@scripts/check-protocol $(TOOLS)/buf
 
 .PHONY: test-clients
-test-clients: build $(TOOLS)/ansible/.complete ## have clients in Go and TypeScript, AWS's SDK and Ansible drive a fleet; needs Go and Node.js
+test-clients: build $(TOOLS)/ansible/.complete ## test the Go and TypeScript clients, the AWS SDK and Ansible against a fleet; needs Go and Node.js
 	@scripts/test-clients $(HAFLEET) $(abspath $(TOOLS))/ansible
 
 $(TOOLS)/ansible/.complete: scripts/install-ansible
@@ -126,36 +126,36 @@ $(TOOLS)/ansible/.complete: scripts/install-ansible
 	@touch $@
 
 .PHONY: haproxy-versions
-haproxy-versions: ## put other versions of HAProxy into .tools/haproxy, and say which could not be had; VERSIONS="3.2 3.4"
+haproxy-versions: ## install other HAProxy versions into .tools/haproxy, and report any that are unavailable; VERSIONS="3.2 3.4"
 	@scripts/install-haproxy-versions $(TOOLS)/haproxy $(VERSIONS)
 
 .PHONY: test-versions
-test-versions: test-deps haproxy-versions ## run the tests of one HAProxy, and a fleet's, with each of those; VERSIONS="3.2 3.4"
+test-versions: test-deps haproxy-versions ## run the HAProxy and data plane tests against other HAProxy versions; VERSIONS="3.2 3.4"
 	HAFLEET_BIN=$(HAFLEET) HAFLEET_PYTHON=$(abspath $(TOOLS))/venv/bin/python \
 	  scripts/test-versions $(TOOLS)/haproxy $(VERSIONS)
 
 .PHONY: soak
-soak: test-deps build ## break a fleet at random for FOR=10m; SEED=n for the same faults again, NODES=5
+soak: test-deps build ## inject random faults into a fleet; options: FOR=10m, NODES=5, SEED=n to repeat a run
 	$(CARGO) build --profile $(PROFILE) --workspace --bin soak
 	HAFLEET_BIN=$(HAFLEET) $(abspath $(TARGET_DIR))/$(PROFILE_DIR)/soak $(if $(FOR),--for $(FOR)) $(if $(SEED),--seed $(SEED)) $(if $(NODES),--nodes $(NODES))
 
 .PHONY: upgrade-test
-upgrade-test: test-deps build ## replace the agents of revision FROM=… one by one by those of this one, under load
+upgrade-test: test-deps build ## test a rolling upgrade under load, from Git revision FROM=… to this tree
 	HAFLEET_BIN=$(HAFLEET) scripts/test-upgrade $(FROM)
 
 .PHONY: keep-release
-keep-release: test-deps build ## keep what this tree offers and stores as RELEASE=v0.1.0, which all later ones are held to
+keep-release: test-deps build ## save this tree's interfaces and stored formats as the compatibility baseline RELEASE=v0.1.0
 	$(CARGO) build --profile $(PROFILE) --workspace --bin keep-release
 	HAFLEET_BIN=$(HAFLEET) $(abspath $(TARGET_DIR))/$(PROFILE_DIR)/keep-release $(RELEASE)
 	@scripts/check-protocol $(TOOLS)/buf
 	$(TOOLS)/buf/node_modules/.bin/buf build -o tests/released/$(RELEASE)/protocol.binpb
 
 .PHONY: apply-test
-apply-test: test-deps build ## apply one spec after the other, COUNT=1000 in a row, under load
+apply-test: test-deps build ## apply COUNT=1000 consecutive specs under load
 	HAFLEET_BIN=$(HAFLEET) HAFLEET_APPLIES=$(or $(COUNT),1000) $(CARGO) test -p hafleet-tests --test e2e -- --exact --nocapture --include-ignored trials::applies_in_a_row
 
 .PHONY: fuzz
-fuzz: ## give the parsers random input, each for SECONDS=60; needs a nightly toolchain
+fuzz: ## run each fuzz target for SECONDS=60; needs a nightly toolchain
 	@scripts/run-fuzz $(or $(SECONDS),60)
 
 .PHONY: build
@@ -164,7 +164,7 @@ build: memory build-deps ## build the full binary; PROFILE=release optimises it,
 	$(CARGO) build --profile $(PROFILE) --package hafleet-cli
 
 .PHONY: build-without-ec2
-build-without-ec2: build-deps # the binary that the demo runs
+build-without-ec2: build-deps # build the binary that the demo runs
 	$(CARGO) build --profile $(PROFILE) --package hafleet-cli --no-default-features
 	@mkdir -p $(dir $(HAFLEET_WITHOUT_EC2)) && ln -f $(HAFLEET) $(HAFLEET_WITHOUT_EC2)
 
@@ -183,7 +183,7 @@ packages: memory build-deps ## build the Debian packages and a tarball for other
 	lintian --fail-on error,warning $(or $(PACKAGES),$(TARGET_DIR)/packages)/*.deb
 
 .PHONY: test-packages
-test-packages: ## try the package on clean machines of Debian 12 and 13, and the image that is built from it; needs root. FROM=v0.1.0 changes over from there, too
+test-packages: ## test the package on clean Debian 12 and 13, the Ansible role and the container image; needs root. FROM=v0.1.0 also tests migration from that release
 	@scripts/install-missing debootstrap:debootstrap buildah:buildah openssl:openssl etcd:etcd-server etcdctl:etcd-client bc:bc
 	for suite in bookworm trixie; do scripts/test-packages $(or $(PACKAGES),$(TARGET_DIR)/packages)/hafleet_*.deb $(TOOLS)/roots $$suite; done
 	$(if $(FROM),scripts/test-packages $(or $(PACKAGES),$(TARGET_DIR)/packages)/hafleet_*.deb $(TOOLS)/roots bookworm "$$(scripts/build-revision $(FROM))")
@@ -191,54 +191,54 @@ test-packages: ## try the package on clean machines of Debian 12 and 13, and the
 	scripts/test-image $(or $(PACKAGES),$(TARGET_DIR)/packages)/hafleet_*.deb $(TOOLS)/roots/bookworm
 
 .PHONY: test-install
-test-install: test-deps ## install with cargo from a git URL, and run the demo with that
+test-install: test-deps ## test `cargo install --git`, and run the demo tests with the installed binary
 	@scripts/test-install
 
 .PHONY: release
-release: test-deps ## make and tag a release of this tree, VERSION=0.4.0; says what is left for a person
+release: test-deps ## build, test and tag release VERSION=0.4.0, and print the remaining manual steps
 	@scripts/release $(VERSION)
 
 .PHONY: manual
-manual: build ## write the manual pages and shell completions to $(TARGET_DIR)/manual
+manual: build ## write the man pages and shell completions to $(TARGET_DIR)/manual
 	@mkdir -p $(TARGET_DIR)/manual
 	@$(HAFLEET) man --dir $(TARGET_DIR)/manual
 	@for shell in bash zsh fish; do $(HAFLEET) completions $$shell > $(TARGET_DIR)/manual/hafleet.$$shell; done
-	@echo "manual pages and completions are in $(TARGET_DIR)/manual"
+	@echo "wrote man pages and shell completions to $(TARGET_DIR)/manual"
 
 .PHONY: screenshots
-screenshots: test-deps build ## take the book's pictures of the dashboard anew, into docs/src/images
+screenshots: test-deps build ## regenerate the dashboard screenshots in docs/src/images
 	HAFLEET=$(HAFLEET) $(TOOLS)/venv/bin/python -B tests/python/screenshots.py docs/src/images
 
 .PHONY: reference
-reference: build-deps ## write the pages on the command line and on columns anew, which are made from the code
+reference: build-deps ## regenerate the command-line and column reference pages from the code
 	HAFLEET_WRITE_REFERENCE=1 $(CARGO) test --package hafleet-cli --lib -- book_tests::reference
 
 .PHONY: docs
-docs: ## build the book into docs/book (installs mdbook with cargo if it is missing)
+docs: ## build the manual into docs/book (installs mdbook with cargo if it is missing)
 	@command -v mdbook >/dev/null || $(CARGO) install --locked mdbook
 	mdbook build docs
 
 .PHONY: memory
-memory: # says when a build is likely to be ended for want of memory
+memory: # warn if the build is likely to run out of memory
 	@awk '/^(MemTotal|SwapTotal):/ { kib += $$2 } END { if (kib < $(BUILD_MEMORY) * 1048576) \
-	  printf "this machine has %.1f GiB of memory and swap, and the first build of the EC2 SDK needs $(BUILD_MEMORY): add swap if the compiler is killed\n", kib / 1048576 }' /proc/meminfo
+	  printf "this machine has %.1f GiB of memory and swap, and the first build of the EC2 SDK needs $(BUILD_MEMORY) GiB; add swap if the compiler is killed\n", kib / 1048576 }' /proc/meminfo
 
 .PHONY: build-deps
-build-deps: ## install what the build needs and this machine lacks
+build-deps: ## install missing build dependencies
 	@scripts/install-missing $(BUILD_PROGRAMS)
 
 .PHONY: deps
-deps: ## install what the demo needs and this machine lacks
+deps: ## install missing demo dependencies
 	@scripts/install-missing $(RUN_PROGRAMS)
 
 .PHONY: test-deps
-test-deps: memory ## install what the tests need and this machine lacks
+test-deps: memory ## install missing test dependencies
 	@scripts/install-missing $(TEST_PROGRAMS)
 	@scripts/install-nextest
 	@$(MAKE) --no-print-directory test-tools
 
 .PHONY: test-tools
-test-tools: $(TOOLS)/venv/.complete $(TOOLS)/statsd/.complete $(TOOLS)/pebble/.complete ## what tests need and Debian has not, in .tools
+test-tools: $(TOOLS)/venv/.complete $(TOOLS)/statsd/.complete $(TOOLS)/pebble/.complete ## install the test tools that Debian does not package into .tools
 
 $(TOOLS)/venv/.complete: tests/python/requirements.txt
 	@scripts/install-python-tools $(TOOLS)/venv $<
@@ -253,6 +253,6 @@ $(TOOLS)/pebble/.complete: scripts/install-pebble
 	@touch $@
 
 .PHONY: clean
-clean: ## remove what was built and installed inside this directory
+clean: ## remove build output and .tools
 	$(CARGO) clean
 	rm -rf $(TOOLS) docs/book bench-results.json

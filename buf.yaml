@@ -3,8 +3,8 @@ modules:
   - path: proto
 lint:
   use: [STANDARD]
-  # What was released keeps its name. These hold for all calls, so that new ones look like the others: a call answers with the
-  # thing that it is about, and several with the same.
+  # Released names cannot change. These exceptions apply to all RPCs, so that new RPCs follow the existing convention: an RPC
+  # returns the resource that it acts on, and several RPCs can share a response type.
   except:
     - RPC_REQUEST_RESPONSE_UNIQUE
     - RPC_RESPONSE_STANDARD_NAME

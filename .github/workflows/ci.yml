@@ -1,4 +1,4 @@
-# The same as on a machine of one's own: .ci/run decides whether a change lands. It makes network namespaces.
+# Runs .ci/run, which also works locally. The container is privileged because the tests create network namespaces.
 name: ci
 on:
   push: {branches: [main]}

@@ -1,5 +1,5 @@
-# For each tag: the packages, tried on clean machines and added to a draft of the release, which a person publishes. They are built on
-# Debian 12, so that its C library suffices.
+# For each version tag, builds the packages, tests them on clean machines, and attaches them to a draft release that a maintainer
+# publishes. The build runs on Debian 12, so that the binary does not need a newer glibc.
 name: packages
 on:
   push: {tags: ["v*"]}

@@ -1,4 +1,4 @@
-// Plans a spec, applies it, and watches until every node runs it.
+// Plans a spec, applies it, and waits until every node runs it.
 package main
 
 import (
@@ -49,11 +49,11 @@ func run(endpoint, identity, file string) error {
 		fmt.Printf("%s: %s (%s)\n", node.NodeId, node.Change, node.Reason)
 	}
 
-	written, err := admin.ApplySpec(ctx, &hafleet.ApplySpecRequest{Spec: string(spec), Comment: "from Go"})
+	response, err := admin.ApplySpec(ctx, &hafleet.ApplySpecRequest{Spec: string(spec), Comment: "from Go"})
 	if err != nil {
 		return err
 	}
-	revision := written.Revision.Revision
+	revision := response.Revision.Revision
 
 	statuses, err := admin.WatchStatus(ctx, &hafleet.WatchStatusRequest{})
 	if err != nil {
@@ -64,14 +64,15 @@ func run(endpoint, identity, file string) error {
 		if err != nil {
 			return err
 		}
-		if allRun(status, revision) {
+		if allNodesRun(status, revision) {
 			fmt.Printf("%d nodes run %s\n", len(status.Nodes), revision)
 			return nil
 		}
 	}
 }
 
-func allRun(status *hafleet.FleetStatus, revision string) bool {
+// allNodesRun reports whether every node runs the given revision.
+func allNodesRun(status *hafleet.FleetStatus, revision string) bool {
 	for _, node := range status.Nodes {
 		if node.Apply.RunningRevision != revision {
 			return false
@@ -80,16 +81,17 @@ func allRun(status *hafleet.FleetStatus, revision string) bool {
 	return true
 }
 
+// mutualTLS loads the client certificate and the fleet's root CA from an identity directory.
 func mutualTLS(identity string) (*tls.Config, error) {
 	certificate, err := tls.LoadX509KeyPair(filepath.Join(identity, "cert.pem"), filepath.Join(identity, "key.pem"))
 	if err != nil {
 		return nil, err
 	}
-	authority, err := os.ReadFile(filepath.Join(identity, "ca.pem"))
+	rootCA, err := os.ReadFile(filepath.Join(identity, "ca.pem"))
 	if err != nil {
 		return nil, err
 	}
 	roots := x509.NewCertPool()
-	roots.AppendCertsFromPEM(authority)
+	roots.AppendCertsFromPEM(rootCA)
 	return &tls.Config{Certificates: []tls.Certificate{certificate}, RootCAs: roots}, nil
 }

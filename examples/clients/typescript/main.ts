@@ -1,4 +1,4 @@
-// Plans a spec, applies it, and watches until every node runs it.
+// Plans a spec, applies it, and waits until every node runs it.
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
 
@@ -7,10 +7,10 @@ import { createGrpcTransport } from "@connectrpc/connect-node";
 
 import { Admin, type FleetStatus } from "./gen/hafleet/v1/admin_pb.js";
 
-const identity = (name: string) => readFileSync(join(process.env.IDENTITY ?? "", name));
+const readIdentityFile = (name: string) => readFileSync(join(process.env.IDENTITY ?? "", name));
 const transport = createGrpcTransport({
   baseUrl: `https://${process.env.ENDPOINT}`,
-  nodeOptions: { ca: identity("ca.pem"), cert: identity("cert.pem"), key: identity("key.pem") },
+  nodeOptions: { ca: readIdentityFile("ca.pem"), cert: readIdentityFile("cert.pem"), key: readIdentityFile("key.pem") },
 });
 const admin = createClient(Admin, transport);
 const spec = readFileSync(process.argv[2], "utf8");
@@ -20,12 +20,12 @@ for (const node of plan.nodes) {
   console.log(`${node.nodeId}: ${node.change} (${node.reason})`);
 }
 
-const written = await admin.applySpec({ spec, comment: "from TypeScript" });
-const revision = written.revision?.revision ?? "";
+const response = await admin.applySpec({ spec, comment: "from TypeScript" });
+const revision = response.revision?.revision ?? "";
 
-const allRun = (status: FleetStatus) => status.nodes.every((node) => node.apply?.runningRevision === revision);
+const allNodesUpdated = (status: FleetStatus) => status.nodes.every((node) => node.apply?.runningRevision === revision);
 for await (const status of admin.watchStatus({}, { timeoutMs: 60_000 })) {
-  if (allRun(status)) {
+  if (allNodesUpdated(status)) {
     console.log(`${status.nodes.length} nodes run ${revision}`);
     break;
   }
