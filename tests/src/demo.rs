@@ -58,7 +58,7 @@ impl Demo {
         adjust: impl FnOnce(&mut Command),
     ) -> Self {
         let namespace = Namespace::new("demo");
-        let (output_path, dir) = (scratch.new_path("said"), scratch.directory("demo"));
+        let (output_path, dir) = (scratch.new_path("output"), scratch.directory("demo"));
         let file = fs::File::create(&output_path).expect("file should be writable");
         for (name, directory) in TEMPTATIONS {
             command.env(name, scratch.directory(directory));

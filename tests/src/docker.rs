@@ -23,16 +23,16 @@ const SERVER: &str = r#"
 #include <string.h>
 #include <sys/socket.h>
 #include <unistd.h>
-int main(int count, char **words) {
-    struct sockaddr_in place = {.sin_family = AF_INET, .sin_port = htons(80)};
+int main(int argc, char **argv) {
+    struct sockaddr_in address = {.sin_family = AF_INET, .sin_port = htons(80)};
     int listener = socket(AF_INET, SOCK_STREAM, 0);
-    if (count < 2 || bind(listener, (struct sockaddr *)&place, sizeof place) || listen(listener, 64)) return 1;
+    if (argc < 2 || bind(listener, (struct sockaddr *)&address, sizeof address) || listen(listener, 64)) return 1;
     for (;;) {
         char request[8192];
         int client = accept(listener, 0, 0);
         if (client < 0) continue;
         if (read(client, request, sizeof request) > 0)
-            dprintf(client, "HTTP/1.1 200 OK\r\nContent-Length: %zu\r\nConnection: close\r\n\r\n%s", strlen(words[1]), words[1]);
+            dprintf(client, "HTTP/1.1 200 OK\r\nContent-Length: %zu\r\nConnection: close\r\n\r\n%s", strlen(argv[1]), argv[1]);
         close(client);
     }
 }

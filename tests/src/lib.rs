@@ -52,7 +52,7 @@
     clippy::expect_used,
     clippy::panic,
     clippy::print_stderr,
-    reason = "a harness fails by panicking, so that the test fails with the reason"
+    reason = "the harness reports errors by panicking, which fails the test"
 )]
 
 pub mod agent;

@@ -45,7 +45,7 @@ impl Statsd {
             "{{port: 8125, address: '127.0.0.1', mgmt_address: '127.0.0.1', flushInterval: 500, backends: [{backend:?}]}}"
         );
         let settings = scratch.file("statsd.js", &settings);
-        let output_path = scratch.new_path("statsd.told");
+        let output_path = scratch.new_path("statsd.out");
         let output = fs::File::create(&output_path).expect("file should be writable");
         let mut command = Command::new("node");
         command.arg(program).arg(settings).stdout(output);

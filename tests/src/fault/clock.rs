@@ -60,7 +60,7 @@ impl Fault for WrongClock {
             assert!(
                 ["is not valid before", "expired"]
                     .iter()
-                    .any(|words| log.contains(words)),
+                    .any(|fragment| log.contains(fragment)),
                 "the agent should log that its certificate is expired or not yet valid:\n{log}"
             );
             node.start_agent();

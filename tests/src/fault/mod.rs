@@ -29,10 +29,10 @@ pub use random::random;
 /// A reversible failure. Its `Display` output describes the fault and the affected nodes.
 pub trait Fault: Display {
     /// Injects the fault and asserts its immediate effects.
-    fn begin(&mut self, trial: &Trial);
+    fn begin(&mut self, runner: &Trial);
 
     /// Removes the fault.
-    fn end(&mut self, trial: &Trial);
+    fn end(&mut self, runner: &Trial);
 
     /// Returns how long the fault remains after `inject` returns.
     fn lasts(&self) -> Lasts {
