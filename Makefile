@@ -56,14 +56,13 @@ test-more: explore fuzz simulate simulate-mutations test-long ## run explore, fu
 .PHONY: test-long
 test-long: test-deps build ## run the fault, attack and alert tests with realistic durations, and the multi-year fleet test (45 minutes)
 	HAFLEET_LONG=1 HAFLEET_BIN=$(HAFLEET) HAFLEET_PYTHON=$(abspath $(TOOLS))/venv/bin/python \
-	  $(CARGO) nextest run --profile long --run-ignored all -p hafleet-tests --test e2e \
-	  -E 'test(/^(publication_(faults|addresses|leaders)|partitions|elastic_ips|certificates_ordered|attack|years|alerts|generations)::/)'
+	  $(CARGO) nextest run --profile long --run-ignored all -p hafleet-tests --test e2e
 	$(MAKE) test-rollouts
 
 .PHONY: test-rollouts
 test-rollouts: test-deps build ## run 20 rollouts while killing agents; FROM=… includes an agent from that Git revision
 	$(if $(FROM),HAFLEET_PREVIOUS=$$(scripts/build-revision $(FROM))) HAFLEET_LONG=1 HAFLEET_BIN=$(HAFLEET) \
-	  $(CARGO) nextest run --profile long --run-ignored all -p hafleet-tests --test e2e -E 'test(/^rollout_faults::/)'
+	  $(CARGO) nextest run --profile rollouts --run-ignored all -p hafleet-tests --test e2e
 
 .PHONY: lint
 lint: format lint-workspace lint-build-reuse lint-apart ## check formatting, and lint all code
@@ -152,7 +151,7 @@ keep-release: test-deps build ## save this tree's interfaces and stored formats 
 
 .PHONY: apply-test
 apply-test: test-deps build ## apply COUNT=1000 consecutive specs under load
-	HAFLEET_BIN=$(HAFLEET) HAFLEET_APPLIES=$(or $(COUNT),1000) $(CARGO) test -p hafleet-tests --test e2e -- --exact --nocapture --include-ignored trials::applies_in_a_row
+	HAFLEET_BIN=$(HAFLEET) HAFLEET_APPLIES=$(or $(COUNT),1000) $(CARGO) nextest run --profile apply --run-ignored all -p hafleet-tests --test e2e
 
 .PHONY: fuzz
 fuzz: ## run each fuzz target for SECONDS=60; needs a nightly toolchain
@@ -211,7 +210,8 @@ screenshots: test-deps build ## regenerate the dashboard screenshots in docs/src
 
 .PHONY: reference
 reference: build-deps ## regenerate the command-line and column reference pages from the code
-	HAFLEET_WRITE_REFERENCE=1 $(CARGO) test --package hafleet-cli --lib -- book_tests::reference
+	@scripts/install-nextest
+	HAFLEET_WRITE_REFERENCE=1 $(CARGO) nextest run --profile reference --package hafleet-cli --lib
 
 .PHONY: docs
 docs: ## build the manual into docs/book (installs mdbook with cargo if it is missing)
