@@ -5,8 +5,9 @@ scrape_configs:
   - job_name: hafleet
     scheme: https
     authorization: &token {credentials_file: /etc/prometheus/hafleet.token}
-    # Agent certificates identify nodes, not hostnames.
-    tls_config: &tls {ca_file: /etc/prometheus/hafleet-ca.pem, insecure_skip_verify: true}
+    # The fleet's ca.pem. Targets are IP addresses, so each node's certificate must contain its address. Certificates from
+    # `hafleet init` and from joining do; with `hafleet pki issue --node`, pass `--address`.
+    tls_config: &tls {ca_file: /etc/prometheus/hafleet-ca.pem}
     # Scrape only the HAProxy metrics that the Grafana dashboard uses. Without `params`, all are returned: 50 series per server.
     params:
       scope: [global, frontend, backend]
