@@ -297,26 +297,11 @@ async fn write(
     client: &mut Client,
     merged: &Parts,
     current: Option<&Spec>,
-    (mut files, contents): (BTreeMap<String, SpecFile>, HashMap<String, String>),
+    (files, contents): (BTreeMap<String, SpecFile>, HashMap<String, String>),
     expected: Option<String>,
     comment: &str,
 ) -> Result<String, Failure> {
-    let previous = current.cloned().unwrap_or_default();
-    files.extend(previous.files_of_issuers());
-    let template = merged.template();
-    let mut spec = Spec {
-        version: Spec::VERSION,
-        dns: previous.dns,
-        certificates: previous.certificates,
-        files,
-        rollout: current.and_then(|spec| spec.rollout.clone()),
-        ..Spec::default()
-    };
-    // Without conditionals or escaped tags, the template is a plain haproxy.cfg.
-    match merged.count() == 0 && !template.contains("{{ \"") {
-        true => spec.haproxy_cfg = Some(template),
-        false => spec.template = Some(template),
-    }
+    let spec = merged_spec(merged, current, files);
     let text = text_of(&spec)?;
     let request = client.request(v1::ApplySpecRequest {
         spec: text,
@@ -333,6 +318,31 @@ async fn write(
         Failure::not_committed(response.stored_by.len(), response.known_nodes, false)?;
     }
     Ok(response.revision.unwrap_or_default().revision)
+}
+
+/// Builds the spec that replaces `current`.
+fn merged_spec(
+    merged: &Parts,
+    current: Option<&Spec>,
+    mut files: BTreeMap<String, SpecFile>,
+) -> Spec {
+    let previous = current.cloned().unwrap_or_default();
+    files.extend(previous.files_of_issuers());
+    let template = merged.template();
+    let mut spec = Spec {
+        version: Spec::VERSION,
+        dns: previous.dns,
+        certificates: previous.certificates,
+        files,
+        rollout: current.and_then(|spec| spec.rollout.clone()),
+        ..Spec::default()
+    };
+    // Without conditionals or escaped tags, the template is a plain haproxy.cfg.
+    match merged.count() == 0 && !template.contains("{{ \"") {
+        true => spec.haproxy_cfg = Some(template),
+        false => spec.template = Some(template),
+    }
+    spec
 }
 
 /// Serialises a spec with a template or haproxy.cfg as readable YAML, or as JSON if the YAML would not round-trip.
@@ -527,6 +537,23 @@ mod tests {
                 assert!(text.starts_with("version:"), "{text}");
                 assert_eq!(spec::load(&text).unwrap().spec, spec);
             }
+        }
+    }
+
+    #[test]
+    fn merged_spec_preserves_addresses_and_tests() {
+        let text = "version: 1
+addresses: [{ip: 192.0.2.10, id: 7}]
+tests: [{url: 'http://a/', backend: b}]";
+        let current = spec::load(text).unwrap().spec;
+        let map = ("a.map".to_owned(), SpecFile::Text("a b\n".into()));
+        for files in [BTreeMap::new(), BTreeMap::from([map])] {
+            let merged = merged_spec(&Parts::read("global\n"), Some(&current), files);
+            let text = text_of(&merged).unwrap();
+            assert!(text.starts_with("version:"), "{text}");
+            let written = spec::load(&text).unwrap().spec;
+            assert_eq!(written.addresses, current.addresses);
+            assert_eq!(written.tests, current.tests);
         }
     }
 
