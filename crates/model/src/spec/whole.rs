@@ -4,26 +4,41 @@ use serde_json::{Value, json};
 
 use super::{Publication, Spec, load};
 
+impl Spec {
+    /// Returns a spec with only the sections that are preserved when the HAProxy configuration is replaced: DNS
+    /// records, floating IPs, rollout rules, tests, and ACME certificates with their CA files.
+    #[must_use]
+    pub fn preserved_sections(&self) -> Self {
+        Self {
+            version: Self::VERSION,
+            dns: self.dns.clone(),
+            addresses: self.addresses.clone(),
+            rollout: self.rollout.clone(),
+            tests: self.tests.clone(),
+            certificates: self.certificates.clone(),
+            files: self.files_of_issuers(),
+            ..Self::default()
+        }
+    }
+
+    /// Serialises the version and the [preserved sections](Self::preserved_sections), except `files`, as YAML.
+    pub fn preserved_sections_yaml(&self) -> String {
+        let mut sections = beside(self);
+        sections.retain(|(name, _)| *name != "files");
+        yaml_header(&sections)
+    }
+}
+
 /// Returns the text of a spec whose `haproxy_cfg` is `configuration`, with a final newline added if it is missing.
 ///
-/// The sections that do not configure HAProxy are copied from `previous`: DNS records, floating IPs, rollout rules,
-/// tests, and ACME certificates with their CA files. The result is YAML with a block scalar, which is easy to read and
-/// diff, or JSON if YAML would not preserve the configuration exactly.
+/// The [preserved sections](Spec::preserved_sections) are copied from `previous`. The result is YAML with a block
+/// scalar, which is easy to read and diff, or JSON if YAML would not preserve the configuration exactly.
 pub fn of_haproxy_cfg(configuration: &str, previous: &Spec) -> String {
     let mut configuration = configuration.to_owned();
     if !configuration.ends_with('\n') {
         configuration.push('\n');
     }
-    let mut spec = Spec {
-        version: Spec::VERSION,
-        dns: previous.dns.clone(),
-        addresses: previous.addresses.clone(),
-        rollout: previous.rollout.clone(),
-        tests: previous.tests.clone(),
-        certificates: previous.certificates.clone(),
-        files: previous.files_of_issuers(),
-        ..Spec::default()
-    };
+    let mut spec = previous.preserved_sections();
     let sections = beside(&spec);
     let text = yaml(&configuration, &sections);
     spec.haproxy_cfg = Some(configuration.clone());
@@ -58,12 +73,17 @@ fn beside(spec: &Spec) -> Vec<(&'static str, Value)> {
     sections
 }
 
-fn yaml(configuration: &str, sections: &[(&str, Value)]) -> String {
+fn yaml_header(sections: &[(&str, Value)]) -> String {
     let mut text = format!("version: {}\n", Spec::VERSION);
     for (name, section) in sections {
         // JSON is valid YAML.
         text.push_str(&format!("{name}: {section}\n"));
     }
+    text
+}
+
+fn yaml(configuration: &str, sections: &[(&str, Value)]) -> String {
+    let mut text = yaml_header(sections);
     text.push_str("haproxy_cfg: |2+\n");
     for line in configuration.lines() {
         match line {

@@ -291,8 +291,8 @@ async fn newest(client: &mut Client) -> Result<(Option<Spec>, Option<String>), F
     }
 }
 
-/// Applies `merged` as the fleet's spec and returns the new revision. The DNS, ACME and rollout settings of `current`
-/// are preserved.
+/// Applies `merged` as the fleet's spec and returns the new revision. The [`Spec::preserved_sections`] of
+/// `current` are kept.
 async fn write(
     client: &mut Client,
     merged: &Parts,
@@ -326,17 +326,10 @@ fn merged_spec(
     current: Option<&Spec>,
     mut files: BTreeMap<String, SpecFile>,
 ) -> Spec {
-    let previous = current.cloned().unwrap_or_default();
-    files.extend(previous.files_of_issuers());
+    let mut spec = current.unwrap_or(&Spec::default()).preserved_sections();
+    files.append(&mut spec.files);
+    spec.files = files;
     let template = merged.template();
-    let mut spec = Spec {
-        version: Spec::VERSION,
-        dns: previous.dns,
-        certificates: previous.certificates,
-        files,
-        rollout: current.and_then(|spec| spec.rollout.clone()),
-        ..Spec::default()
-    };
     // Without conditionals or escaped tags, the template is a plain haproxy.cfg.
     match merged.count() == 0 && !template.contains("{{ \"") {
         true => spec.haproxy_cfg = Some(template),
@@ -350,20 +343,7 @@ fn text_of(spec: &Spec) -> Result<String, Failure> {
     if let (Some(configuration), true) = (&spec.haproxy_cfg, spec.files.is_empty()) {
         return Ok(spec::of_haproxy_cfg(configuration, spec));
     }
-    let mut text = format!("version: {}\n", Spec::VERSION);
-    if spec.dns != spec::Publication::default() {
-        let dns = serde_json::to_string(&spec.dns).map_err(anyhow::Error::from)?;
-        text.push_str(&format!("dns: {dns}\n"));
-    }
-    if let Some(rollout) = &spec.rollout {
-        let rollout = serde_json::to_string(rollout).map_err(anyhow::Error::from)?;
-        text.push_str(&format!("rollout: {rollout}\n"));
-    }
-    if !spec.certificates.is_empty() {
-        let certificates = serde_json::to_string(&spec.certificates);
-        let certificates = certificates.map_err(anyhow::Error::from)?;
-        text.push_str(&format!("certificates: {certificates}\n"));
-    }
+    let mut text = spec.preserved_sections_yaml();
     if !spec.files.is_empty() {
         let files = serde_json::json!({"files": &spec.files});
         text.push_str(&serde_saphyr::to_string(&files).map_err(anyhow::Error::from)?);
