@@ -98,6 +98,9 @@ fn referenced_files_are_adopted_with_the_config() {
     ]);
 
     // Settling the difference distributes one node's version to all nodes.
+    let repeated = lb1.hafleet(&["adopt", "--settle", "1=lb1", "--settle", "1=lb3"]);
+    let repeated = repeated.expect_code(2);
+    assert!(repeated.text.contains("more than once"), "{}", repeated.text);
     lb1.hafleet(&["adopt", "--settle", "1=lb3"]).expect_code(0);
     for machine in &machines {
         wait_who(machine, "other hello");
