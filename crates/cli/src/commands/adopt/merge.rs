@@ -160,6 +160,15 @@ pub(super) async fn settle(
     target: &Target,
     printer: Printer,
 ) -> Result<(), Failure> {
+    let mut numbers = BTreeSet::new();
+    for settlement in settlements {
+        if !numbers.insert(settlement.place) {
+            return Err(Failure::invalid(format_args!(
+                "difference {} is given more than once; choose one node for it",
+                settlement.place
+            )));
+        }
+    }
     let mut client = Client::connect(target).await?;
     let nodes: BTreeSet<_> = status(&mut client)
         .await?
