@@ -196,3 +196,62 @@ fn standard_verifier_ignores_private_extensions() {
     let renewed = shop.issue(&renewed).unwrap().certificate_pem;
     verify(&CertificateDer::from_pem_slice(renewed.as_bytes()).unwrap()).unwrap();
 }
+
+/// Returns the encoded OIDs of a certificate's extensions.
+fn extension_oids(certificate_pem: &str) -> Vec<Vec<u8>> {
+    let (_, block) = x509_parser::pem::parse_x509_pem(certificate_pem.as_bytes()).unwrap();
+    let parsed = block.parse_x509().unwrap();
+    let extensions = parsed.extensions().iter();
+    extensions.map(|entry| entry.oid.as_bytes().to_vec()).collect()
+}
+
+/// Issues a certificate that renews one from an hour ago.
+fn renewed_pem(shop: &Authority, principal: Principal) -> String {
+    let now = SystemTime::now();
+    let request = IssueRequest::new(principal);
+    let held_since = made(shop, &request, now - 60 * MINUTE).held_since;
+    let request = IssueRequest {
+        held_since: Some(held_since),
+        ..request
+    };
+    let renewed = shop.issue_at(&request, now).unwrap().certificate_pem;
+    assert_eq!(certificate::describe(&renewed).unwrap().held_since, held_since);
+    renewed
+}
+
+/// Go's `crypto/x509` rejects a certificate with a larger arc. Renewed user certificates are the one exception: see
+/// `renewed_user_certificate_keeps_the_released_oid`.
+#[test]
+fn certificate_oid_arcs_fit_in_31_bits() {
+    let shop = authority("shop");
+    let now = SystemTime::now();
+    let first = |principal| shop.issue_at(&IssueRequest::new(principal), now).unwrap();
+    let intermediate = shop.make_issuer(&NodeId::new("lb1").unwrap(), 60 * MINUTE, None, now);
+    for certificate_pem in [
+        shop.certificate_pem().to_owned(),
+        intermediate.unwrap().certificate_pem,
+        first(node("lb1")).certificate_pem,
+        first(ada()).certificate_pem,
+        renewed_pem(&shop, node("lb1")),
+    ] {
+        for oid in extension_oids(&certificate_pem) {
+            // Arcs are encoded in base 128. The high bit is set in all bytes but the last.
+            for arc in oid.split_inclusive(|byte| *byte < 0x80) {
+                let digits = arc.iter().map(|byte| u128::from(*byte & 0x7f));
+                let value = digits.fold(0_u128, |value, digit| value * 128 + digit);
+                assert!(i32::try_from(value).is_ok(), "{value} in {certificate_pem}");
+            }
+        }
+    }
+}
+
+/// Agents of 0.3.0 read only this OID. Without it, a renewal could undo a user's revocation on those agents.
+#[test]
+fn renewed_user_certificate_keeps_the_released_oid() {
+    let released = vec![
+        0x69, 0x82, 0xb6, 0xdb, 0xdb, 0xe9, 0xb9, 0x8c, 0xfa, 0xae, 0xe7, 0x83, 0xd4, 0x85, 0xba,
+        0xb5, 0x96, 0x84, 0xa5, 0x47, 0x02,
+    ];
+    let renewed = renewed_pem(&authority("shop"), ada());
+    assert!(extension_oids(&renewed).contains(&released));
+}
