@@ -450,7 +450,13 @@ pub(crate) fn with_held_since(
         return Ok(certificate.pem());
     };
     let write = |writer: DERWriter<'_>| extension::write_time(since, writer);
-    let der = extension::add(certificate.der(), Extension::HeldSince, write, signer)?;
+    let kind = match request.principal {
+        // Go clients such as Prometheus must be able to parse a server's certificate.
+        Principal::Node(_) => Extension::PortableHeldSince,
+        // Agents of 0.3.0 read only this OID. Without it, a renewal could undo a user's revocation on those agents.
+        Principal::Person { .. } => Extension::HeldSince,
+    };
+    let der = extension::add(certificate.der(), kind, write, signer)?;
     Ok(to_pem("CERTIFICATE", &der))
 }
 

@@ -178,7 +178,9 @@ pub fn facts(der: &CertificateDer<'_>) -> Result<CertificateFacts, CertificateEr
         })
     };
     let not_before = time(certificate.validity().not_before.timestamp())?;
-    let held_since = Extension::HeldSince.value(certificate.extensions());
+    let held_since = Extension::PortableHeldSince
+        .value(certificate.extensions())
+        .or_else(|| Extension::HeldSince.value(certificate.extensions()));
     let held_since = held_since.map(|der| yasna::parse_der(der, extension::read_time));
     let held_since = held_since.transpose();
     let held_since = held_since.map_err(|error| CertificateError::NotX509 {

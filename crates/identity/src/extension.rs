@@ -9,6 +9,7 @@ use jiff::Timestamp;
 use rcgen::{KeyPair, SigningKey as _};
 use x509_parser::extensions::X509Extension;
 use yasna::models::GeneralizedTime;
+use yasna::tags::TAG_OID;
 use yasna::{
     ASN1Error, ASN1ErrorKind, ASN1Result, BERReader, DERWriter, Tag, construct_der, parse_der,
 };
@@ -18,10 +19,14 @@ const ARC: [u8; 20] = [
     0x69, 0x82, 0xb6, 0xdb, 0xdb, 0xe9, 0xb9, 0x8c, 0xfa, 0xae, 0xe7, 0x83, 0xd4, 0x85, 0xba, 0xb5,
     0x96, 0x84, 0xa5, 0x47,
 ];
-/// The encoded length of an extension's OID, in bytes.
-const OID_LEN: u8 = 21;
-/// The ASN.1 tag of an OID.
-const OID_TAG: u8 = 6;
+/// The OID arc 1.2.840.113556.1.8000.2554.39771.47013.51407.19379.33704.1430354.12653255: the same UUID in seven
+/// parts, below Microsoft's arc for GUID-derived OIDs. Go's `crypto/x509` rejects [`ARC`], because it limits each
+/// component to 31 bits.
+const PORTABLE_ARC: [u8; 33] = [
+    0x2a, 0x86, 0x48, 0x86, 0xf7, 0x14, 0x01, 0xbe, 0x40, 0x93, 0x7a, 0x82, 0xb6, 0x5b, 0x82, 0xef,
+    0x25, 0x83, 0x91, 0x4f, 0x81, 0x97, 0x33, 0x82, 0x87, 0x28, 0xd7, 0xa6, 0x52, 0x86, 0x84, 0xa5,
+    0x47,
+];
 
 /// A private extension. The discriminant is the last component of its OID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,20 +35,25 @@ pub(crate) enum Extension {
     RevokedHolders = 1,
     /// In a certificate: the start of its chain of renewals ([`crate::CertificateDetails::held_since`]).
     HeldSince = 2,
+    /// The same value as [`Self::HeldSince`], under an OID that Go can parse. Agents of 0.3.0 ignore it.
+    PortableHeldSince = 3,
 }
 
 impl Extension {
     /// Returns the encoded OID, without tag and length.
-    fn oid(self) -> [u8; OID_LEN as usize] {
-        let mut oid = [self as u8; OID_LEN as usize];
-        oid[..ARC.len()].copy_from_slice(&ARC);
+    fn oid(self) -> Vec<u8> {
+        let mut oid = match self {
+            Self::RevokedHolders | Self::HeldSince => ARC.to_vec(),
+            Self::PortableHeldSince => PORTABLE_ARC.to_vec(),
+        };
+        oid.push(self as u8);
         oid
     }
 
     /// Returns this extension's DER value, if it is among `extensions`.
     pub(crate) fn value<'a>(self, extensions: &'a [X509Extension<'_>]) -> Option<&'a [u8]> {
         let oid = self.oid();
-        let has_oid = |extension: &&X509Extension<'_>| *extension.oid.as_bytes() == oid;
+        let has_oid = |extension: &&X509Extension<'_>| extension.oid.as_bytes() == oid.as_slice();
         extensions.iter().find(has_oid).map(|extension| extension.value)
     }
 
@@ -51,7 +61,7 @@ impl Extension {
     fn place(self) -> Tag {
         match self {
             Self::RevokedHolders => Tag::context(0),
-            Self::HeldSince => Tag::context(3),
+            Self::HeldSince | Self::PortableHeldSince => Tag::context(3),
         }
     }
 }
@@ -88,8 +98,9 @@ pub(crate) fn add(
     let value = construct_der(value);
     extensions.push(construct_der(|writer| {
         writer.write_sequence(|writer| {
-            let oid = [&[OID_TAG, OID_LEN][..], &extension.oid()].concat();
-            writer.next().write_der(&oid);
+            writer
+                .next()
+                .write_tagged_implicit(TAG_OID, |writer| writer.write_bytes(&extension.oid()));
             writer.next().write_bytes(&value);
         });
     }));
