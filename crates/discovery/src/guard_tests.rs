@@ -146,6 +146,15 @@ fn approval_applies_a_deferred_removal() {
 }
 
 #[test]
+fn approval_is_discarded_if_the_items_reappear() {
+    let mut fixture = Scene::new("abc");
+    fixture.poll("");
+    fixture.guard.confirm();
+    assert_eq!(fixture.poll("abc"), ("abc".into(), None));
+    assert_eq!(fixture.poll(""), ("abc".into(), Some(Reason::Empty)));
+}
+
+#[test]
 fn removal_of_a_flapping_item_is_deferred() {
     let mut fixture = Scene::new("abcd");
     for _ in 0..3 {
