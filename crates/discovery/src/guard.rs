@@ -129,7 +129,9 @@ impl<K: Ord + Clone> Guard<K> {
         self.remember(current, desired, now);
         let missing: BTreeSet<K> = current.difference(desired).cloned().collect();
         self.count(&missing, is_poll, now);
-        if missing.is_empty() || std::mem::take(&mut self.is_confirmed) {
+        // An approval applies to this check only, even if nothing is missing any more.
+        let is_approved = std::mem::take(&mut self.is_confirmed);
+        if missing.is_empty() || is_approved {
             self.let_go(&missing, desired, now);
             return Ruling {
                 kept: BTreeSet::new(),
