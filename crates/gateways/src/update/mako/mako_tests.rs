@@ -78,6 +78,18 @@ fn unsupported_syntax_reports_line_and_alternative() {
     assert!(refused(&deep).message.contains("deep"));
 }
 
+#[test]
+fn trim_filter_is_applied() {
+    for (text, is_trimmed) in [
+        ("${ ' a ' | trim }", true),
+        ("${ ' a ' | n, trim }", true),
+        ("${ ' a ' | n }", false),
+    ] {
+        let translated = translate(text, &[]).unwrap();
+        assert_eq!(translated.contains("| trim"), is_trimmed, "{translated}");
+    }
+}
+
 /// Generates random sequences of template fragments, mixed with arbitrary characters.
 fn anything() -> impl Strategy<Value = String> {
     let fragments = prop::sample::select(vec![
