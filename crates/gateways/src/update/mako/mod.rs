@@ -338,19 +338,22 @@ impl<'a> Writer<'a> {
     /// Translates `${…}`. `inner` is the input after `${`.
     fn substitution(&mut self, inner: &'a str) -> Result<(), String> {
         let (tokens, end, mut length) = words::read(inner, &["|", "}"])?;
-        let Code { text, .. } = expression::read(&tokens, &self.known())?;
+        let Code { mut text, .. } = expression::read(&tokens, &self.known())?;
         match end {
             Some("}") => {}
             Some(_) => {
                 let close = inner[length..].find('}').ok_or("`${` has no } after it")?;
-                let filters = inner[length..length + close].split(',').map(str::trim);
+                let mut filters = inner[length..length + close].split(',').map(str::trim);
                 if let Some(other) = filters
-                    .into_iter()
+                    .clone()
                     .find(|name| !["n", "str", "unicode", "trim"].contains(name))
                 {
                     return Err(format!(
                         "the filter `| {other}` is not known here: leave it out"
                     ));
+                }
+                if filters.any(|name| name == "trim") {
+                    text = format!("(({text}) | string | trim)");
                 }
                 length += close + 1;
             }
