@@ -14,12 +14,7 @@ use crate::words;
 pub(crate) async fn page(context: &View<'_>, parts: &mut Parts) -> (String, Markup) {
     let status = &context.seen.status;
     let nodes = &status.nodes;
-    let live = nodes.iter().filter(|node| is_live(node)).count();
-    let headline = format!(
-        "{live} of {} members are live, quorum is {}",
-        nodes.len(),
-        status.majority
-    );
+    let headline = member_summary(status);
     let progress = departures(context).await;
     let confirmations: Vec<_> = nodes
         .iter()
@@ -66,6 +61,17 @@ pub(crate) async fn page(context: &View<'_>, parts: &mut Parts) -> (String, Mark
         (dialogs(parts, confirmations.iter().map(|(_, confirmation)| confirmation)))
     };
     ("Members".to_owned(), body)
+}
+
+/// Formats the number of live members and the quorum.
+fn member_summary(status: &v1::FleetStatus) -> String {
+    let members = || status.nodes.iter();
+    let live = members().filter(|node| is_live(node)).count();
+    format!(
+        "{live} of {} members are live, quorum is {}",
+        members().count(),
+        status.majority
+    )
 }
 
 fn is_live(node: &NodeStatus) -> bool {
@@ -125,4 +131,24 @@ async fn departures<'a>(context: &View<'a>) -> BTreeMap<&'a str, String> {
         Some((node.id.as_str(), departure.words))
     });
     join_all(requests).await.into_iter().flatten().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn removed_nodes_are_not_counted_as_members() {
+        let node = |removed| NodeStatus {
+            liveness: Liveness::Live.into(),
+            removed,
+            ..NodeStatus::default()
+        };
+        let status = v1::FleetStatus {
+            nodes: vec![node(false), node(true)],
+            majority: 1,
+            ..v1::FleetStatus::default()
+        };
+        assert_eq!(member_summary(&status), "1 of 1 members are live, quorum is 1");
+    }
 }
