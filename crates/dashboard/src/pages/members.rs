@@ -28,6 +28,7 @@ pub(crate) async fn page(context: &View<'_>, parts: &mut Parts) -> (String, Mark
                     td {
                         @if !is_live(node) { span.state.is-warn { "dead" } " " (node.liveness_reason) }
                         @else if node.leader { "leader" } @else { "live" }
+                        @if node.removed { ", removed" }
                         @if node.drained.is_some() { " " span.state.is-hand { "drained" } }
                         @if let Some(description) = progress.get(node.id.as_str()) { " " (description) }
                     }
@@ -65,7 +66,7 @@ pub(crate) async fn page(context: &View<'_>, parts: &mut Parts) -> (String, Mark
 
 /// Formats the number of live members and the quorum.
 fn member_summary(status: &v1::FleetStatus) -> String {
-    let members = || status.nodes.iter();
+    let members = || status.nodes.iter().filter(|node| !node.removed);
     let live = members().filter(|node| is_live(node)).count();
     format!(
         "{live} of {} members are live, quorum is {}",
