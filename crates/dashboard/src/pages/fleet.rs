@@ -313,3 +313,28 @@ fn nodes(snapshot: &Seen, activity: &Activities, may_drain: bool) -> Markup {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn remedy_links_accept_old_and_new_spellings() {
+        for (command, expected) in [
+            ("hafleet servers web", "href=\"backends?name=web\""),
+            ("hafleet server list web", "href=\"backends?name=web\""),
+            ("hafleet sources", "href=\"sources\""),
+            ("hafleet source list", "href=\"sources\""),
+            ("hafleet dns", "href=\"dns\""),
+            ("hafleet dns list", "href=\"dns\""),
+            ("hafleet server ready web/a", "<code"),
+        ] {
+            let problem = v1::Problem {
+                next_step: command.to_owned(),
+                ..v1::Problem::default()
+            };
+            let markup = step(&problem, false).into_string();
+            assert!(markup.contains(expected), "{command}: {markup}");
+        }
+    }
+}
