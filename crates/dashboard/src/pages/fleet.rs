@@ -155,7 +155,11 @@ fn problems(snapshot: &Seen, may_roll_back: bool) -> Markup {
 fn step(problem: &v1::Problem, may_roll_back: bool) -> Markup {
     let next = problem.next_step.as_str();
     let link = next.strip_prefix("hafleet ").and_then(|command| {
-        let (subcommand, rest) = command.split_once(' ').unwrap_or((command, ""));
+        // Agents of different versions use different spellings.
+        let (subcommand, rest) = match command.strip_prefix("server list ") {
+            Some(backend) => ("servers", backend),
+            None => command.split_once(' ').unwrap_or((command, "")),
+        };
         Some(match subcommand {
             "servers" => (
                 format!("backends?name={}", encoded(rest)),
@@ -170,7 +174,7 @@ fn step(problem: &v1::Problem, may_roll_back: bool) -> Markup {
                 (format!("spec?from={}", encoded(revision)), label)
             }
             "spec" | "apply" => ("spec".to_owned(), "Show the spec".to_owned()),
-            "sources" => ("sources".to_owned(), "Show sources".to_owned()),
+            "source" | "sources" => ("sources".to_owned(), "Show sources".to_owned()),
             "dns" => ("dns".to_owned(), "Show DNS".to_owned()),
             "certificate" => ("certificates".to_owned(), "Show certificates".to_owned()),
             _ => return None,
