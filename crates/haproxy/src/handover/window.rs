@@ -66,7 +66,11 @@ impl Window {
     /// # Errors
     /// Fails if the rules cannot be armed. All packets pass in that case.
     pub(crate) async fn open(&mut self, max_duration: Duration) -> Result<(), FirewallError> {
-        self.firewall.arm().await?;
+        if let Err(error) = self.firewall.arm().await {
+            // The address families are armed one after the other, so IPv4 may already be armed.
+            let _ = self.close().await;
+            return Err(error);
+        }
         let firewall = self.firewall.clone();
         let queue = self.queue.clone();
         self.keeper = Some(tokio::spawn(async move {
