@@ -13,6 +13,8 @@ use crate::store::{Change, Conflict, HistoryRecord, KnownMember, Store, StoreErr
 
 /// Runs `body` on the blocking thread pool. Returns `None` if the runtime is shutting down or `body` panics.
 ///
+/// A panic is not resumed here, but still stops the agent: its panic hook observes every thread, including this pool.
+///
 /// The callers bound the concurrency: one write and one repair per document, one term change, and one call per peer
 /// request, which HTTP/2 limits.
 pub(crate) async fn offload<T: Send + 'static>(
