@@ -77,6 +77,8 @@ try:
     elb.create_load_balancer(**{**create, "LoadBalancerName": "no_name"})
 except ClientError as error:
     assert "use 1 to 32 letters" in str(error), error
+else:
+    raise AssertionError("an invalid load balancer name was accepted")
 for _ in range(2):
     assert elb.create_load_balancer(**create)["DNSName"]
     elb.create_load_balancer_listeners(LoadBalancerName="shop", Listeners=[listener, tcp_listener])

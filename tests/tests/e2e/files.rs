@@ -1,7 +1,8 @@
 //! Files of a spec: they share its history, replicate to every node, and can be changed separately.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use hafleet_api::v1;
@@ -195,13 +196,19 @@ fn invalid_files_are_rejected_with_a_remedy() {
     rejected.expect_refusal(2, &["it has a.map"]);
 }
 
-/// Runs only if `HAFLEET_PREVIOUS` is set. That binary must predate spec files.
+/// Returns whether the hafleet binary `program` has the `file` command.
+fn supports_files(program: &Path) -> bool {
+    let output = Command::new(program).args(["file", "--help"]).output();
+    output.expect("the binary runs").status.success()
+}
+
+/// Runs only if `HAFLEET_PREVIOUS` is set. If that binary supports spec files, the mixed-version fleet accepts them.
 #[test]
 #[ignore = "needs root"]
 fn files_are_rejected_until_all_agents_support_them() {
-    if previous_hafleet().is_none() {
+    let Some(previous) = previous_hafleet() else {
         return;
-    }
+    };
     let fleet = Fleet::builder().of_previous_version().start();
     let upgrade = |number: usize| {
         let node = fleet.node(number);
@@ -216,11 +223,13 @@ fn files_are_rejected_until_all_agents_support_them() {
     let spec_dir = Kept::new(&fleet);
     let spec = spec_dir.with("first");
     let apply = || fleet.client().run(&["apply", &spec]);
-    let rejected = apply();
-    assert_ne!(rejected.code, Some(0), "{rejected}");
-    rejected.expect_complaint(&[fleet.node(old).id(), "upgrade"]);
-    upgrade(old);
-    fleet.wait_formed();
+    if !supports_files(&previous) {
+        let rejected = apply();
+        assert_ne!(rejected.code, Some(0), "{rejected}");
+        rejected.expect_complaint(&[fleet.node(old).id(), "upgrade"]);
+        upgrade(old);
+        fleet.wait_formed();
+    }
     wait_until("the fleet accepts files", PATIENCE, || {
         apply().code == Some(0)
     });

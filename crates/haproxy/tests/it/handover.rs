@@ -221,7 +221,7 @@ fn firewall_without_queue_support_fails_harmlessly() {
                 assert!(matches!(error, ApplyError::Handover(_)), "{error}");
                 assert!(is_running(first.pid) && !error.is_permanent());
                 let message = hafleet_model::with_causes(&error);
-                let is_kernel_error = message.contains("could not") || message.contains("Could not");
+                let is_kernel_error = message.contains("Could not process rule");
                 assert!(is_kernel_error && !message.contains("syntax"), "{message}");
             }
         }

@@ -98,6 +98,7 @@ fn systemd_reloads_daemonized_master() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn systemd_reloads_notifying_master() {
     let build = Command::new("haproxy").arg("-vv").output().unwrap();
     if String::from_utf8_lossy(&build.stdout).contains("-SYSTEMD") {

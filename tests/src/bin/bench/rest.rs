@@ -54,7 +54,7 @@ pub(crate) fn measure() -> Vec<Figure> {
         Figure::under(
             "idle agent: resident memory",
             max(&memory),
-            "MiB",
+            "MB",
             40.0,
         )
         .beside(per_node(&memory)),
