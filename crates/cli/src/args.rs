@@ -392,7 +392,7 @@ pub(crate) enum SpecCommand {
     },
     /// Print the JSON Schema for specs
     Schema,
-    /// Print one or all of the ten example specs
+    /// Print one or all of the example specs
     Examples {
         /// Example name, such as shop [default: all]
         #[arg(value_parser = PossibleValuesParser::new(EXAMPLES.map(|example| example.name)))]
