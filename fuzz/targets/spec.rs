@@ -19,7 +19,7 @@ fuzz_target!(|text: &str| {
         return;
     };
     // Load balancers go with the rest, or are refused.
-    let _ = hafleet_gateways::elb::examine(&loaded);
+    let _ = hafleet_haproxy::elb::examine(&loaded);
     let node = NODE.get_or_init(node);
     let first = hafleet_haproxy::render(&loaded.spec, node, &Sandbox::none());
     let again = hafleet_haproxy::render(&loaded.spec.clone(), node, &Sandbox::none());

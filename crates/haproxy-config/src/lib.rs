@@ -7,6 +7,7 @@
 
 pub mod certificates;
 pub mod dry_run;
+pub mod elb;
 #[cfg(test)]
 mod fixture;
 pub mod import;

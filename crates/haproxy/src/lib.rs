@@ -40,8 +40,8 @@ mod state;
 mod user;
 mod warming;
 
+pub use hafleet_haproxy_config::{elb, render, template, text};
 pub(crate) use hafleet_haproxy_config::{partial, patterns};
-pub use hafleet_haproxy_config::{render, template, text};
 
 pub use binary::{Binary, BinaryError, Version};
 pub use certificates::{Certificates, FleetCertificate, HeldCertificate};

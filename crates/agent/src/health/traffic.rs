@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_cluster::{Cluster, View};
-use hafleet_gateways::elb;
+use hafleet_haproxy::elb;
 use hafleet_kit::{file, occupy};
 use hafleet_model::report::{Answers, ApplyState, BackendPace, ChangeReport, NodeReport};
 use hafleet_model::spec::LoadedSpec;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use hafleet_cluster::Cluster;
 use hafleet_discovery::{BackendState, Status};
 use hafleet_dns::publisher::{NameStatus, Round};
-use hafleet_gateways::elb::places::{Misplaced, PlaceFault};
+use hafleet_haproxy::elb::places::{Misplaced, PlaceFault};
 use hafleet_model::report::MachineTrouble;
 use tokio::time::Instant;
 

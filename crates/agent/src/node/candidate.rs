@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use hafleet_api::Failure;
 use hafleet_cluster::View;
-use hafleet_gateways::elb::places::misplaced;
 use hafleet_haproxy::dry_run::{self, Subject, Way};
+use hafleet_haproxy::elb::places::misplaced;
 use hafleet_haproxy::render::GivenFile;
 use hafleet_haproxy::{CheckError, Inspector, Plan, Rendered};
 use hafleet_model::spec::{self, Finding, Findings, LoadedSpec, RouteTest, Standing};

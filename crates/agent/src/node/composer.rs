@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use hafleet_gateways::elb::places::Known;
+use hafleet_haproxy::elb::places::Known;
 use hafleet_haproxy::render::Machine;
 use hafleet_haproxy::runtime::AdminState;
 use hafleet_haproxy::{ApplyError, Rendered};

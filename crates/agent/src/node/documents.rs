@@ -1,7 +1,7 @@
 //! The fleet's documents as this node has them, and the one way from them to a configuration: what `plan` shows, what is
 //! checked and what HAProxy gets is made here.
 
-use hafleet_gateways::elb::places::{self, Known};
+use hafleet_haproxy::elb::places::{self, Known};
 use hafleet_haproxy::{Inspector, Rendered};
 use hafleet_model::spec::{BindAddress, Findings, LoadedSpec};
 use hafleet_model::{Endpoints, Spec};

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use hafleet_cluster::{Cluster, View};
-use hafleet_gateways::elb::places::{Known, host_names};
 use hafleet_haproxy::Inspector;
+use hafleet_haproxy::elb::places::{Known, host_names};
 use hafleet_model::{AgentPorts, Spec};
 use hafleet_query::{RowKind, Statistics};
 use tokio::sync::watch;

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 
 use hafleet_cluster::Cluster;
-use hafleet_gateways::elb;
+use hafleet_haproxy::elb;
 use hafleet_model::spec::{self, Findings, LoadedSpec, SpecFile};
 use hafleet_model::{Digest, Document, DocumentKind, Texts};
 use parking_lot::Mutex;

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use hafleet_api::failure::findings;
 use hafleet_api::v1;
-use hafleet_gateways::elb;
+use hafleet_haproxy::elb;
 use hafleet_haproxy::text::begins_section;
 use hafleet_model::Spec;
 use hafleet_model::spec::{self, Finding, Findings, LoadedSpec, MAX_SPEC_BYTES, NetworkList};

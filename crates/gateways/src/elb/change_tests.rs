@@ -1,5 +1,6 @@
 use std::sync::Arc;
 
+use hafleet_haproxy::elb::places::Known as Places;
 use hafleet_model::Endpoints;
 use hafleet_model::endpoints::Endpoint;
 use hafleet_model::spec::load;
@@ -8,7 +9,6 @@ use super::*;
 use crate::elb::answer::{Answer, NAMESPACE};
 use crate::elb::describe;
 use crate::elb::instances::expect_places;
-use crate::elb::places::Known as Places;
 
 fn known(text: &str) -> Known {
     Known {

@@ -2,6 +2,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use hafleet_api::{Failure, v1};
+use hafleet_haproxy::elb::places::Known as Places;
 use hafleet_model::endpoints::Endpoint;
 use hafleet_model::secrets::{AccessKey, Confidential};
 use hafleet_model::spec::load;
@@ -9,7 +10,6 @@ use hafleet_model::{Endpoints, Revision};
 use hafleet_query::{Part, Statistics};
 
 use super::*;
-use crate::elb::places::Known as Places;
 
 const SPEC: &str = "
 version: 1

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use hafleet_haproxy::elb::places::{Known as Places, PlaceFault, misplaced};
 use hafleet_model::Spec;
 use hafleet_model::spec::LoadBalancer;
 use hafleet_model::spec::load_balancer::Instance;
@@ -11,7 +12,6 @@ use super::answer::Fault;
 use super::change::{add, most, remove};
 use super::describe::{invalid_instance, named};
 use super::form::Form;
-use super::places::{Known as Places, PlaceFault, misplaced};
 use super::{Elb, Known};
 
 /// The ids that a request has.

@@ -6,8 +6,7 @@
 //! - `describe`, `health`: what changes nothing. `change`, with `instances`, `attributes` and `listener_policies`: all else, as a
 //!   change of the spec's load balancers.
 //! - `policies`, `security`: what AWS has for policies.
-//! - `expand`, with `ciphers` and `access_log`: the frontends and backends that load balancers become. [`places`]: the instances that
-//!   these have.
+//! - `access_log`: access logs in the format of AWS. [`hafleet_haproxy::elb`] expands load balancers into frontends and backends.
 //!
 //! What a caller may is decided by the same table as for all other calls ([`hafleet_api::access`]), and what they change is
 //! in history and audit log as every change is.
@@ -16,15 +15,12 @@ mod access_log;
 mod answer;
 mod attributes;
 mod change;
-mod ciphers;
 mod describe;
-mod expand;
 mod form;
 mod health;
 mod iam;
 mod instances;
 mod listener_policies;
-pub mod places;
 mod policies;
 mod security;
 mod settings;
@@ -41,6 +37,7 @@ use axum::body::Body;
 use axum::extract::{Extension, Request, State};
 use hafleet_api::gate::{Gate, Note};
 use hafleet_api::{Failure, access, v1};
+use hafleet_haproxy::elb::places::Known as Places;
 use hafleet_identity::{Caller, Visitor, Visitors, certificate};
 use hafleet_model::endpoints::Endpoint;
 use hafleet_model::secrets::{AccessKey, Confidential};
@@ -55,10 +52,8 @@ use tokio_util::sync::CancellationToken;
 
 pub use access_log::AccessLogs;
 use answer::{Answer, Fault};
-pub use expand::{examine, expanded};
 use form::Form;
 pub use health::wanted;
-use places::Known as Places;
 pub use settings::Settings;
 use signature::Signed;
 

@@ -1,10 +1,10 @@
 //! Versions and ciphers of TLS, by the names that AWS has for them.
 
+use hafleet_haproxy::elb::ciphers::offered;
 use hafleet_model::spec::load_balancer::{Listener, Policy, SECURITY_POLICIES};
 use hafleet_model::spec::{LoadBalancer, TlsVersion};
 
 use super::answer::Fault;
-use super::ciphers::offered;
 
 /// What a policy of the type `SSLNegotiationPolicyType` turns on or off, as `DescribeLoadBalancerPolicies` lists it. Ciphers have
 /// OpenSSL's names.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use hafleet_api::Failure;
 use hafleet_cluster::{Member, WriteError};
-use hafleet_gateways::elb;
+use hafleet_haproxy::elb;
 use hafleet_kit::{Stopwatch, occupy};
 use hafleet_model::overrides::Provenance;
 use hafleet_model::rollout::{Change, Plan, Rollout};

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use hafleet_discovery::{Answer, BackendState, Engine, Launch, SourceError, Status};
-use hafleet_gateways::elb;
+use hafleet_haproxy::elb;
 use hafleet_model::{Digest, Document, Endpoints, NodeId, Spec, Stamp, Term};
 
 use super::requests::Unconfirmed;

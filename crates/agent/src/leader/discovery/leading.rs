@@ -12,7 +12,7 @@ use hafleet_api::call::Intent;
 use hafleet_api::v1;
 use hafleet_cluster::{Cluster, View};
 use hafleet_discovery::{Engine, Judgement, Launch};
-use hafleet_gateways::elb::places::{Misplaced, misplaced};
+use hafleet_haproxy::elb::places::{Misplaced, misplaced};
 use hafleet_model::secrets::CertificateName;
 use hafleet_model::{AgentPorts, Document, DocumentKind, FleetName, Header, NodeId, Stamp, Term};
 use tokio::sync::{oneshot, watch};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use hafleet_aws::InstanceQuery;
 use hafleet_discovery::Query;
-use hafleet_gateways::elb;
+use hafleet_haproxy::elb;
 use hafleet_model::spec::{LoadedSpec, PublishedName};
 use hafleet_model::{Digest, DocumentKind, FleetName, Stamp};
 

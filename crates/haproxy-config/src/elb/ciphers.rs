@@ -62,7 +62,7 @@ fn of_listener((balancer, listener): At<'_>) -> (TlsVersion, Vec<&str>) {
 
 /// The oldest version that a policy allows, and its ciphers: AWS has one attribute for each, with OpenSSL's name. None are OpenSSL's
 /// own choice.
-pub(super) fn offered(policy: &Policy) -> (TlsVersion, Vec<&str>) {
+pub fn offered(policy: &Policy) -> (TlsVersion, Vec<&str>) {
     let of_aws = Some(policy.name.as_str()).filter(|name| SECURITY_POLICIES.contains(name));
     let reference = policy.attribute(Policy::REFERENCE).or(of_aws);
     let all = || [OF_2017.as_slice(), OLDER.as_slice()].concat();

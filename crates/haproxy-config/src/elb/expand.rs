@@ -17,8 +17,8 @@ use hafleet_model::spec::{
     Route, Server, ServerTls, Source, TimeSpan, Timeouts, collisions,
 };
 
-use super::access_log;
 use super::ciphers::{ciphers, min_version};
+use super::log_format;
 
 /// EC2 takes so many values for one filter.
 const MAX_IDS: usize = 200;
@@ -184,7 +184,7 @@ fn frontend(spec: &Spec, port: u16, places: &[Place]) -> Frontend {
     };
     let mut logs = listeners().filter_map(|(balancer, _)| balancer.attributes.access_log.as_ref());
     if logs.any(|log| log.enabled) {
-        raw.extend(access_log::lines(mode == Mode::Http));
+        raw.extend(log_format::lines(mode == Mode::Http));
     }
     Frontend {
         binds: vec![Bind {
