@@ -5,7 +5,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use hafleet_kit::visible;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 /// Where issuers ask (RFC 8555, section 8.3).
@@ -13,8 +12,6 @@ const PORT: u16 = 80;
 /// What is asked for in place of an issuer's token.
 const TOKEN: &str = "hafleet";
 const DEADLINE: Duration = Duration::from_secs(3);
-/// As much of an answer is looked at.
-const MAX_BYTES: u64 = 4_096;
 
 /// What a name leads to.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -94,12 +91,6 @@ async fn look_at(name: &str, thumbprint: &str) -> Result<bool, String> {
 }
 
 async fn ask(place: SocketAddr, name: &str) -> std::io::Result<String> {
-    let mut stream = TcpStream::connect(place).await?;
-    let request = format!(
-        "GET /.well-known/acme-challenge/{TOKEN} HTTP/1.1\r\nHost: {name}\r\nConnection: close\r\n\r\n"
-    );
-    stream.write_all(request.as_bytes()).await?;
-    let mut answer = Vec::new();
-    stream.take(MAX_BYTES).read_to_end(&mut answer).await?;
-    Ok(String::from_utf8_lossy(&answer).into_owned())
+    let path = format!("/.well-known/acme-challenge/{TOKEN}");
+    hafleet_kit::http::get(TcpStream::connect(place).await?, name, &path, "", |_| false).await
 }

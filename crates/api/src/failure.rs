@@ -226,11 +226,7 @@ fn words(revision: Option<Revision>) -> String {
 const MAX_NAMED: usize = 10;
 
 fn named(missing: &[String]) -> String {
-    let names = missing.get(..MAX_NAMED).unwrap_or(missing).join(", ");
-    match missing.len().saturating_sub(MAX_NAMED) {
-        0 => names,
-        more => format!("{names} and {more} more"),
-    }
+    hafleet_kit::abridged(missing, MAX_NAMED)
 }
 
 /// Reasons in ErrorInfo by which programs tell refusals apart.

@@ -123,12 +123,7 @@ pub(crate) fn within_line(text: &str) -> String {
 
 /// The first of `things`, and how many more there are.
 pub(crate) fn named(things: &[String]) -> String {
-    let first = things.get(..MAX_NAMED).unwrap_or(things);
-    let first: Vec<_> = first.iter().map(|thing| within_line(thing)).collect();
-    match things.len().saturating_sub(MAX_NAMED) {
-        0 => first.join(", "),
-        more => format!("{} and {more} more", first.join(", ")),
-    }
+    hafleet_kit::abridged(things.iter().map(|thing| within_line(thing)), MAX_NAMED)
 }
 
 /// Prints one text to standard output, ending it with a newline. A closed pipe ends the command quietly.

@@ -11,6 +11,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use hafleet_kit::Backoff;
 use hafleet_model::NodeId;
 use parking_lot::Mutex;
 use rand::RngExt as _;
@@ -108,8 +109,8 @@ struct Link {
     wanted_at: Instant,
     /// When it was first.
     began_at: Instant,
-    /// Of one that gossip does not know yet: when it is to be introduced again, and after which pause.
-    introduction: Option<(Instant, Duration)>,
+    /// Of one that gossip does not know yet: when it is to be introduced again, and how often it has been.
+    introduction: Option<(Instant, u32)>,
     hurry: Arc<Notify>,
     stop: CancellationToken,
 }
@@ -192,7 +193,7 @@ impl Links {
             frames,
             hurry: Arc::clone(&hurry),
             stop: stop.clone(),
-            pause: FIRST_PAUSE,
+            backoff: Backoff::new(FIRST_PAUSE, self.longest_pause.max(FIRST_PAUSE)),
             told: None,
         };
         let status = LinkStatus::new(LinkState::Connecting, None);
@@ -261,13 +262,12 @@ impl Links {
                 link.introduction = None;
                 continue;
             }
-            let (due, pause) = link.introduction.unwrap_or((now, FIRST_INTRODUCTION));
+            let (due, attempts) = link.introduction.unwrap_or((now, 0));
             if due <= now && begun.len() < INTRODUCTIONS {
-                let pause = (pause * 2).min(LAST_INTRODUCTION);
-                link.introduction = Some((
-                    now + pause.mul_f64(rand::rng().random_range(0.5..1.0)),
-                    pause,
-                ));
+                let attempts = attempts.saturating_add(1);
+                let pause = Backoff::new(FIRST_INTRODUCTION, LAST_INTRODUCTION).delay(attempts);
+                let pause = pause.mul_f64(rand::rng().random_range(0.5..1.0));
+                link.introduction = Some((now + pause, attempts));
                 begun.push(*address);
             }
         }

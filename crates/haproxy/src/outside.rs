@@ -88,12 +88,7 @@ impl FilesRead {
     /// Their names, for people: some of them where there are many.
     pub(crate) fn names(&self) -> String {
         const SHOWN: usize = 3;
-        let paths = self.0.keys().take(SHOWN);
-        let shown: Vec<_> = paths.map(|path| path.display().to_string()).collect();
-        match self.0.len().saturating_sub(SHOWN) {
-            0 => shown.join(", "),
-            more => format!("{} and {more} more", shown.join(", ")),
-        }
+        hafleet_kit::abridged(self.0.keys().map(|path| path.display()), SHOWN)
     }
 }
 

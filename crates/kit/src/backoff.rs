@@ -25,9 +25,15 @@ impl Backoff {
 
     /// An attempt has failed: the pause before the next one.
     pub fn failed(&mut self) -> Duration {
-        let doublings = self.failures.min(MAX_DOUBLINGS);
+        let delay = self.delay(self.failures);
         self.failures = self.failures.saturating_add(1);
-        self.first.saturating_mul(1 << doublings).min(self.longest)
+        delay
+    }
+
+    /// Returns the delay after so many `doublings`, for callers that count their attempts themselves.
+    pub fn delay(&self, doublings: u32) -> Duration {
+        let factor = 1 << doublings.min(MAX_DOUBLINGS);
+        self.first.saturating_mul(factor).min(self.longest)
     }
 
     /// An attempt went well: the next pause is the first one again.

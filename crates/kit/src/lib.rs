@@ -19,6 +19,7 @@
 pub mod account;
 pub mod backoff;
 pub mod file;
+pub mod http;
 pub mod memory;
 mod place;
 pub mod rate;
@@ -29,4 +30,4 @@ pub use account::Account;
 pub use backoff::Backoff;
 pub use rate::{Rate, Rates};
 pub use steps::{Step, Stopwatch, occupy};
-pub use words::visible;
+pub use words::{abridged, visible};

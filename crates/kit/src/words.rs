@@ -1,7 +1,7 @@
 //! Text for people: figures as they write them, and what others wrote, on its way to a terminal.
 
 use std::borrow::Cow;
-use std::fmt::Write as _;
+use std::fmt::{Display, Write as _};
 
 /// `40 s`, `6 min`, `3 h`, `12 days`: two of a unit are the least of it.
 pub fn span(seconds: u64) -> String {
@@ -37,9 +37,29 @@ pub fn visible<'a>(text: &'a str, kept: &[char]) -> Cow<'a, str> {
     Cow::Owned(written)
 }
 
+/// Lists the first `limit` of `items` and counts the rest: `a, b and 3 more`.
+pub fn abridged(items: impl IntoIterator<Item: Display>, limit: usize) -> String {
+    let mut items = items.into_iter();
+    let first: Vec<_> = items
+        .by_ref()
+        .take(limit)
+        .map(|item| item.to_string())
+        .collect();
+    match items.count() {
+        0 => first.join(", "),
+        more => format!("{} and {more} more", first.join(", ")),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn abridged_list_counts_the_rest() {
+        let list = |count: u8| abridged(1..=count, 2);
+        assert_eq!([0, 2, 5].map(list), ["", "1, 2", "1, 2 and 3 more"]);
+    }
 
     #[test]
     fn spans_have_one_unit() {

@@ -110,12 +110,7 @@ impl Problem {
 
     /// "lb1, lb2, lb3, lb4 and 6 more".
     pub fn named_nodes(&self) -> String {
-        let named = self.nodes.len().min(MOST_NAMED);
-        let names = self.nodes[..named].join(", ");
-        match self.nodes.len() - named {
-            0 => names,
-            more => format!("{names} and {more} more"),
-        }
+        hafleet_kit::abridged(&self.nodes, MOST_NAMED)
     }
 }
 

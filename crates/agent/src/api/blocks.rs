@@ -12,6 +12,7 @@ use hafleet_api::gate::Note;
 use hafleet_api::overrides::lasting;
 use hafleet_api::{Failure, v1};
 use hafleet_cluster::{Expect, MAX_COMMENT_LEN, WriteError, WriteRequest};
+use hafleet_kit::abridged;
 use hafleet_model::blocks::MAX_BLOCKS;
 use hafleet_model::overrides::Provenance;
 use hafleet_model::spec::{Network, parse_networks};
@@ -49,7 +50,7 @@ pub(super) async fn block(
         }
     }
     let intent = Intent::new(author, request.comment, request.force_without_majority);
-    let done = format!("block {}", named(&networks));
+    let done = format!("block {}", abridged(&networks, 1));
     api.change_blocks(&intent, &done, &note, |blocked, now_ms| {
         let end = |lasting: Duration| {
             let ms = i64::try_from(lasting.as_millis()).unwrap_or(i64::MAX);
@@ -75,7 +76,7 @@ pub(super) async fn unblock(
     note.about(request.networks.join(" "));
     let networks = networks(&request.networks)?;
     let intent = Intent::new(author, request.comment, request.force_without_majority);
-    let done = format!("unblock {}", named(&networks));
+    let done = format!("unblock {}", abridged(&networks, 1));
     api.change_blocks(&intent, &done, &note, |blocked, _| {
         let before = blocked.len();
         for network in &networks {
@@ -155,16 +156,6 @@ fn check_size(networks: &[Network], comment: &str) -> Result<(), Failure> {
             found,
             most: MAX_BLOCKS,
         })),
-    }
-}
-
-/// The first of `networks`, and how many more there are.
-fn named(networks: &[Network]) -> String {
-    let first = networks.first().map(ToString::to_string);
-    let first = first.unwrap_or_default();
-    match networks.len().saturating_sub(1) {
-        0 => first,
-        more => format!("{first} and {more} more"),
     }
 }
 

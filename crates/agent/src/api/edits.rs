@@ -21,6 +21,7 @@ use crate::leader::edit::edited;
 use crate::leader::edit::files::{with_entry, without_entry};
 use crate::leader::written::{Written, expect_leader};
 use crate::node::candidate::Origin;
+use hafleet_kit::abridged;
 use hafleet_kit::occupy;
 
 /// So often a change is made anew because another write came between.
@@ -236,7 +237,7 @@ fn contents(edits: &[v1::SpecEdit]) -> HashMap<String, String> {
 
 /// What the history says of `edits` if nobody says more.
 pub(super) fn words(edits: &[v1::SpecEdit]) -> String {
-    let words = edits.iter().take(3).map(|edit| {
+    let words = edits.iter().map(|edit| {
         let action = match edit.action() {
             Action::Add => "add",
             Action::Set => "set",
@@ -251,9 +252,5 @@ pub(super) fn words(edits: &[v1::SpecEdit]) -> String {
             (balancer, _) => format!("{action} load balancer {balancer}"),
         }
     });
-    let mut words = words.collect::<Vec<_>>().join(", ");
-    if edits.len() > 3 {
-        words.push_str(&format!(" and {} more", edits.len() - 3));
-    }
-    words
+    abridged(words, 3)
 }

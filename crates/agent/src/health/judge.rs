@@ -8,6 +8,7 @@ use std::net::IpAddr;
 
 use hafleet_cluster::{LinkState, Liveness, Member, Side, View};
 use hafleet_identity::CertificateFacts;
+use hafleet_kit::abridged;
 use hafleet_kit::words as figures;
 use hafleet_model::overrides::Overrides;
 use hafleet_model::report::NodeReport;
@@ -85,11 +86,7 @@ pub(super) fn ids(members: &[&Member]) -> Vec<String> {
 
 /// "lb1, lb2, lb3, lb4 and 6 more".
 pub(crate) fn named(names: &[String]) -> String {
-    let first = names.iter().take(NAMED).cloned().collect::<Vec<_>>();
-    match names.len().saturating_sub(NAMED) {
-        0 => first.join(", "),
-        more => format!("{} and {more} more", first.join(", ")),
-    }
+    abridged(names, NAMED)
 }
 
 pub(super) fn short(text: &str) -> String {

@@ -8,6 +8,7 @@ use hafleet_cluster::Cluster;
 use hafleet_discovery::{BackendState, Status};
 use hafleet_dns::publisher::{NameStatus, Round};
 use hafleet_haproxy::elb::places::{Misplaced, PlaceFault};
+use hafleet_kit::abridged;
 use hafleet_model::report::MachineTrouble;
 use tokio::time::Instant;
 
@@ -111,7 +112,7 @@ pub(crate) fn of_names(round: &Round) -> BTreeMap<MachineTrouble, String> {
         );
         Some(format!(
             "{}: {why}",
-            named(names.iter().map(|name| name.name.as_str()))
+            abridged(names.iter().map(|name| name.name.as_str()), 1)
         ))
     };
     let kinds = [
@@ -133,7 +134,7 @@ pub(crate) fn of_sources(status: &Status) -> BTreeMap<MachineTrouble, String> {
     let error = failing().next().and_then(|source| source.error.as_ref());
     let sources = error.map(|(_, error)| {
         let names = failing().map(|source| source.name.as_str());
-        format!("{}: {error}", named(names))
+        format!("{}: {error}", abridged(names, 1))
     });
     let held = status
         .backends
@@ -145,7 +146,7 @@ pub(crate) fn of_sources(status: &Status) -> BTreeMap<MachineTrouble, String> {
     let held: Vec<_> = held.collect();
     let going: usize = held.iter().map(|(_, going)| going).sum();
     let held = (!held.is_empty()).then(|| {
-        let names = named(held.iter().map(|(name, _)| *name));
+        let names = abridged(held.iter().map(|(name, _)| *name), 1);
         format!("{names}: {going} would go at once")
     });
     let kinds = [
@@ -185,7 +186,7 @@ pub(crate) fn of_places(
     }
     let told = found.into_iter().filter_map(|(kind, servers)| {
         let (_, why) = servers.first()?;
-        let names = named(servers.iter().map(|(what, _)| what.as_str()));
+        let names = abridged(servers.iter().map(|(what, _)| what.as_str()), 1);
         Some((kind, format!("{names}: {why}")))
     });
     told.collect()
@@ -219,17 +220,8 @@ fn with_reasons<T: AsRef<str>>(
 ) -> BTreeMap<MachineTrouble, String> {
     let told = kinds.into_iter().filter_map(|(kind, found)| {
         let (_, why) = found.first()?;
-        let names = named(found.iter().map(|(name, _)| name.as_ref()));
+        let names = abridged(found.iter().map(|(name, _)| name.as_ref()), 1);
         Some((kind, format!("{names}: {}", why.as_ref())))
     });
     told.collect()
-}
-
-/// "www.example.com", "www.example.com and 2 more".
-fn named<'a>(mut names: impl Iterator<Item = &'a str>) -> String {
-    let first = names.next().unwrap_or_default();
-    match names.count() {
-        0 => first.to_owned(),
-        more => format!("{first} and {more} more"),
-    }
 }

@@ -175,13 +175,8 @@ fn lost(status: &v1::FleetStatus) -> Vec<String> {
 
 /// The first revisions of `lost`, and how many more there are; nothing where there is none.
 fn named(lost: &[&v1::RevisionInfo]) -> Option<String> {
-    let first = lost.iter().take(MAX_LOST);
-    let first: Vec<_> = first.map(|lost| lost.revision.as_str()).collect();
-    let more = match lost.len().saturating_sub(MAX_LOST) {
-        0 => String::new(),
-        more => format!(" and {more} more"),
-    };
-    (!lost.is_empty()).then(|| format!("{}{more}", first.join(", ")))
+    let revisions = lost.iter().map(|lost| &lost.revision);
+    (!lost.is_empty()).then(|| hafleet_kit::abridged(revisions, MAX_LOST))
 }
 
 /// How many of the nodes that are gone are named.

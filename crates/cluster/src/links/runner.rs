@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hafleet_identity::{ConnectError, Connection};
+use hafleet_kit::Backoff;
 use hafleet_model::NodeId;
 use rand::RngExt as _;
 use tokio::sync::{Notify, mpsc};
@@ -14,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::{FIRST_PAUSE, LinkStatus, Links, QUEUE_LEN, gossip_frame};
+use super::{LinkStatus, Links, QUEUE_LEN, gossip_frame};
 use crate::exchange::client::peer_client;
 use crate::exchange::wire;
 use crate::gossip::Refused;
@@ -34,7 +35,7 @@ pub(super) struct Runner {
     pub(super) frames: mpsc::Receiver<Bytes>,
     pub(super) hurry: Arc<Notify>,
     pub(super) stop: CancellationToken,
-    pub(super) pause: Duration,
+    pub(super) backoff: Backoff,
     /// The last refusal that was told, so that it is told once.
     pub(super) told: Option<String>,
 }
@@ -63,7 +64,7 @@ impl Runner {
                     let fails = std::mem::replace(&mut was_short, is_short) && is_short;
                     if !fails {
                         // The peer's process may just have died, also right after its start. The next attempt tells.
-                        self.pause = FIRST_PAUSE;
+                        self.backoff.reset();
                         continue;
                     }
                 }
@@ -78,8 +79,7 @@ impl Runner {
 
     async fn rest(&mut self) {
         let jitter = rand::rng().random_range(0.5..1.0);
-        let pause = self.pause.mul_f64(jitter);
-        self.pause = (self.pause * 2).min(self.links.longest_pause.max(FIRST_PAUSE));
+        let pause = self.backoff.failed().mul_f64(jitter);
         // Either way it is time to try again.
         let _ = tokio::time::timeout(pause, self.hurry.notified()).await;
     }

@@ -11,6 +11,8 @@ mod successor;
 
 use std::time::{Duration, Instant};
 
+use hafleet_kit::Backoff;
+
 use crate::config::Timing;
 
 pub(crate) use successor::Successor;
@@ -24,7 +26,7 @@ pub(crate) struct Doubt {
     since: Option<Instant>,
     is_asking: bool,
     /// When it may ask again, and how long it rests after that.
-    again: Option<(Instant, Duration)>,
+    again: Option<(Instant, Backoff)>,
 }
 
 impl Doubt {
@@ -39,7 +41,10 @@ impl Doubt {
     pub(crate) fn is_to_ask(&mut self, now: Instant, before: u32, timing: &Timing) -> bool {
         let since = *self.since.get_or_insert(now);
         let turn = since + timing.turn.saturating_mul(before);
-        let from = self.again.map_or(turn, |(again, _)| again.max(turn));
+        let from = self
+            .again
+            .as_ref()
+            .map_or(turn, |(again, _)| turn.max(*again));
         if self.is_asking || now < from {
             return false;
         }
@@ -50,8 +55,10 @@ impl Doubt {
     /// The others were asked, in vain. Returns how long to rest.
     pub(crate) fn answered(&mut self, now: Instant, timing: &Timing) -> Duration {
         self.is_asking = false;
-        let pause = self.again.map_or(FIRST_PAUSE, |(_, pause)| pause);
-        self.again = Some((now + pause, (pause * 2).min(timing.settle_silent)));
+        let first = (now, Backoff::new(FIRST_PAUSE, timing.settle_silent));
+        let (again, backoff) = self.again.get_or_insert(first);
+        let pause = backoff.failed();
+        *again = now + pause;
         pause
     }
 

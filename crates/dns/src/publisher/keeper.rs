@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use hafleet_kit::Backoff;
 use hafleet_model::spec::PublishedName;
 use rand::rngs::StdRng;
 use rand::{Rng as _, RngExt as _};
@@ -406,7 +407,7 @@ impl Progress {
         {
             let answer = provider.status(&pending.id).await;
             pending.asked += 1;
-            pending.next = Instant::now() + (FIRST * 2u32.pow(pending.asked.min(8))).min(LONGEST);
+            pending.next = Instant::now() + Backoff::new(FIRST, LONGEST).delay(pending.asked);
             if let Ok(status) = answer {
                 for memory in names.values_mut() {
                     memory.learned(&pending.id, status);

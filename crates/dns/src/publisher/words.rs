@@ -31,13 +31,8 @@ pub(super) fn contested(times: usize) -> String {
 /// "lb1 is", "lb1, lb2 and 7 more are".
 pub(super) fn are(nodes: &[NodeId]) -> String {
     const NAMED: usize = 8;
-    let named: Vec<_> = nodes.iter().take(NAMED).map(NodeId::as_str).collect();
-    let named = named.join(", ");
-    match (nodes.len(), nodes.len().saturating_sub(NAMED)) {
-        (1, _) => format!("{named} is"),
-        (_, 0) => format!("{named} are"),
-        (_, more) => format!("{named} and {more} more are"),
-    }
+    let verb = if nodes.len() == 1 { "is" } else { "are" };
+    format!("{} {verb}", hafleet_kit::abridged(nodes.iter(), NAMED))
 }
 
 /// That the provider refused it.

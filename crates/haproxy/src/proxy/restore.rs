@@ -8,6 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use hafleet_kit::Backoff;
 use hafleet_model::spec::Finding;
 use hafleet_model::{Revision, with_causes};
 
@@ -67,10 +68,8 @@ pub(super) struct Restarts {
 impl Restarts {
     /// Whether the pause after the last attempt is over at `now`.
     fn may_begin(&self, now: Instant) -> bool {
-        let doublings = self.in_a_row.saturating_sub(1).min(16);
-        let pause = FIRST_PAUSE.saturating_mul(1 << doublings);
-        self.since(now)
-            .is_none_or(|since| since >= pause.min(LONGEST_PAUSE))
+        let pause = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE).delay(self.in_a_row.saturating_sub(1));
+        self.since(now).is_none_or(|since| since >= pause)
     }
 
     /// Counts an attempt at `now`. One long after the last is the first of others.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use hafleet_api::Failure;
+use hafleet_kit::abridged;
 use hafleet_kit::occupy;
 use hafleet_model::spec::{self, Finding, Items};
 use hafleet_model::{Document, Revision};
@@ -64,16 +65,12 @@ impl AdminApi {
 }
 
 fn describe(revision: &Document, includes_earlier: bool, paths: &[String]) -> String {
-    let named = paths.get(..MAX_PATHS).unwrap_or(paths).join(", ");
-    let more = match paths.len().saturating_sub(MAX_PATHS) {
-        0 => String::new(),
-        count => format!(" and {count} more"),
-    };
+    let named = abridged(paths, MAX_PATHS);
     let earlier = if includes_earlier {
         " or an earlier one"
     } else {
         ""
     };
     let (number, author) = (revision.revision(), &revision.header().author);
-    format!("undoes revision {number} by {author}{earlier} ({named}{more})")
+    format!("undoes revision {number} by {author}{earlier} ({named})")
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use hafleet_kit::abridged;
 use hafleet_model::Endpoints;
 use hafleet_model::endpoints::{Endpoint, Service, ServiceKind};
 use hafleet_model::secrets::CertificateName;
@@ -68,12 +69,7 @@ pub(super) fn difference(before: &Endpoints, after: &Endpoints) -> String {
     if before.services != after.services {
         parts.push(format!("{} services", after.services.len()));
     }
-    let more = parts.len().saturating_sub(MAX_NAMED);
-    parts.truncate(MAX_NAMED);
-    match more {
-        0 => parts.join(", "),
-        more => format!("{} and {more} more", parts.join(", ")),
-    }
+    abridged(parts, MAX_NAMED)
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use std::time::Duration;
 use hafleet_dns::checks::Page;
 use hafleet_dns::service::Probe;
 use hafleet_identity::WebTrust;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
@@ -39,22 +39,16 @@ async fn asked(address: SocketAddr, page: Option<&Page>) -> Option<()> {
 }
 
 /// Whether the page is answered well.
-async fn answered(mut stream: impl AsyncRead + AsyncWrite + Unpin, page: &Page) -> Option<()> {
-    let Page { host, path, .. } = page;
-    let request = format!(
-        "GET {path} HTTP/1.1\r\nHost: {host}\r\nUser-Agent: hafleet\r\nConnection: close\r\n\r\n"
+async fn answered(stream: impl AsyncRead + AsyncWrite + Unpin, page: &Page) -> Option<()> {
+    let has_status = |response: &[u8]| response.contains(&b'\n') || response.len() >= STATUS_LINE;
+    let line = hafleet_kit::http::get(
+        stream,
+        &page.host,
+        &page.path,
+        "User-Agent: hafleet\r\n",
+        has_status,
     );
-    stream.write_all(request.as_bytes()).await.ok()?;
-    stream.flush().await.ok()?;
-    let mut answer = Vec::new();
-    let mut part = [0; STATUS_LINE];
-    while !answer.contains(&b'\n') && answer.len() < STATUS_LINE {
-        match stream.read(&mut part).await.ok()? {
-            0 => break,
-            length => answer.extend_from_slice(part.get(..length)?),
-        }
-    }
-    let line = String::from_utf8_lossy(&answer);
+    let line = line.await.ok()?;
     let status = line.strip_prefix("HTTP/1.")?.split(' ').nth(1)?;
     let status: u16 = status.trim().parse().ok()?;
     (200..400).contains(&status).then_some(())
@@ -62,6 +56,7 @@ async fn answered(mut stream: impl AsyncRead + AsyncWrite + Unpin, page: &Page) 
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
 
     use super::*;

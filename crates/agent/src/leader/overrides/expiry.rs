@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_cluster::{Cluster, View, WriteError};
+use hafleet_kit::abridged;
 use hafleet_model::{Document, DocumentKind, NodeId, Overrides, Term, Texts, with_causes};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -140,12 +141,10 @@ fn without_what_is_over(stored: &Overrides, spec: Option<&Document>) -> Option<R
         .chain(servers.map(|(path, _)| path.to_string()))
         .chain(rollout.map(|rollout| format!("what {} tried", rollout.provenance.author)));
     let over: Vec<_> = over.collect();
-    let named = over.get(..MAX_NAMED).unwrap_or(&over).join(", ");
-    let comment = match over.len().saturating_sub(MAX_NAMED) {
-        _ if over.is_empty() => return None,
-        0 => format!("over: {named}"),
-        more => format!("over: {named} and {more} more"),
-    };
+    if over.is_empty() {
+        return None;
+    }
+    let comment = format!("over: {}", abridged(over, MAX_NAMED));
     let mut overrides = stored.clone();
     let spec = spec.map(|spec| spec.stamp().digest);
     match rollout {

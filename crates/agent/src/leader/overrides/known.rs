@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use hafleet_haproxy::Rendered;
+use hafleet_kit::abridged;
 use hafleet_model::overrides::{Removal, ServerPath};
 use hafleet_model::{DocumentKind, NodeId, Stamp};
 
@@ -120,13 +121,7 @@ pub(crate) fn offer<'a>(wanted: &str, names: impl Iterator<Item = &'a str>) -> S
         .map(|name| (strsim::jaro_winkler(wanted, name), name))
         .collect();
     names.sort_by(|(one, a), (other, b)| other.total_cmp(one).then_with(|| a.cmp(b)));
-    let more = names.len().saturating_sub(MAX_OFFERED);
-    names.truncate(MAX_OFFERED);
-    let names: Vec<_> = names.into_iter().map(|(_, name)| name).collect();
-    match more {
-        0 => names.join(", "),
-        more => format!("{} and {more} more", names.join(", ")),
-    }
+    abridged(names.into_iter().map(|(_, name)| name), MAX_OFFERED)
 }
 
 #[cfg(test)]
