@@ -3,6 +3,7 @@
 //! A report is small (gossip carries it, each field under a key of its own) and is a statement of one node about
 //! itself only. Nothing a report says can replace a document: bodies are fetched and their digests verified.
 
+mod capability;
 mod traffic;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,6 +22,7 @@ use crate::spec::NodeAddress;
 
 crate::serde_as_text!(InstanceName);
 
+pub use capability::Capability;
 pub use traffic::{Answers, BackendPace, ChangeReport, TrafficAlarm, Unanswered};
 
 /// The facts that one node publishes about itself.
@@ -154,24 +156,6 @@ pub struct NodeReport {
     /// What is wrong with its machine, or with what it does as the leader, as it has found out itself, in words.
     #[serde(default)]
     pub troubles: BTreeMap<MachineTrouble, String>,
-}
-
-/// A feature that the leader may use only when every agent supports it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Capability {
-    /// It parses specs with any number of YAML aliases and merge keys.
-    UnlimitedAliases,
-    /// It keeps a traffic baseline, and reports its analysis of each revision.
-    TrafficAnalysis,
-    /// A capability of a later version.
-    #[serde(other)]
-    Unknown,
-}
-
-impl Capability {
-    /// The capabilities of this version.
-    pub const SUPPORTED: [Self; 2] = [Self::UnlimitedAliases, Self::TrafficAnalysis];
 }
 
 /// Something that a node needs of its machine, and does not have; or, where it leads, that the spec wants and it cannot do.

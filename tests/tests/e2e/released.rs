@@ -4,6 +4,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use hafleet_model::Spec;
+use hafleet_model::report::Capability;
 use hafleet_tests::machine::hafleet;
 use hafleet_tests::released::answers::{Answer, Exchange, Likeness, lacks};
 use hafleet_tests::released::fleet::{ARCHIVE, OldFleet};
@@ -30,6 +31,50 @@ fn every_property_of_a_spec_takes_what_it_took() {
         let released = release.lines("spec.txt");
         let broken = schema::broken(&released, &today);
         assert_eq!(broken, Vec::<&String>::new(), "since {}", release.name());
+    }
+}
+
+/// Returns whether an entry of `Capability::SPEC_FIELDS` covers a line of the schema.
+fn covers(field: &str, line: &str) -> bool {
+    let is_below = |path: &str, starts: &[char]| {
+        line.strip_prefix(path)
+            .is_some_and(|rest| rest.starts_with(starts))
+    };
+    let object = field.strip_suffix(": object");
+    line == field
+        || is_below(field, &['.', '[', ':'])
+        || object.is_some_and(|path| is_below(path, &['.']))
+}
+
+#[test]
+fn every_spec_field_unknown_to_a_release_has_a_capability() {
+    let today = schema::offered(&Spec::json_schema());
+    for release in Release::all() {
+        let released = release.lines("spec.txt");
+        // A release lacks a capability if it knows none of its fields. So a new field cannot hide in the list of a released one.
+        let is_released = |field: &&str| released.iter().any(|line| covers(field, line));
+        let groups = Capability::SPEC_FIELDS.iter().map(|(_, fields)| *fields);
+        let lacking = groups.filter(|fields| !fields.iter().any(is_released));
+        let guarded: Vec<_> = lacking.flatten().collect();
+        let unguarded: Vec<_> = today
+            .difference(&released)
+            .filter(|line| !line.ends_with(" is required"))
+            .filter(|line| !guarded.iter().any(|field| covers(field, line)))
+            .collect();
+        assert!(
+            unguarded.is_empty(),
+            "{} rejects these fields; list them under a new capability in crates/model/src/report/capability.rs: {unguarded:#?}",
+            release.name()
+        );
+    }
+    for field in Capability::SPEC_FIELDS
+        .iter()
+        .flat_map(|(_, fields)| *fields)
+    {
+        assert!(
+            today.iter().any(|line| covers(field, line)),
+            "the spec has no {field}"
+        );
     }
 }
 

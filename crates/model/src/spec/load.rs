@@ -16,7 +16,7 @@ pub const MAX_SPEC_BYTES: usize = 16 * 1024 * 1024;
 
 /// The most values in a spec: lists, mappings, their keys, and what these are. A server with an address, a port and a check has
 /// nine.
-pub(super) const MAX_SPEC_VALUES: usize = 600_000;
+pub const MAX_SPEC_VALUES: usize = 600_000;
 
 /// The deepest nesting of lists and mappings.
 const MAX_DEPTH: usize = 64;

@@ -60,7 +60,7 @@ pub use finding::{Finding, Findings};
 pub use frontend::{Bind, BindAddress, BindTls, ClientVerify, Frontend, TlsVersion};
 pub use global::{Defaults, Global, Mode, Timeouts};
 pub use headers::{Compression, Cors, ErrorPages, Forwarded, Headers, Hsts, LogFormat, RequestLog};
-pub use load::{LoadedSpec, MAX_SPEC_BYTES, load, needs_unlimited_aliases, read};
+pub use load::{LoadedSpec, MAX_SPEC_BYTES, MAX_SPEC_VALUES, load, needs_unlimited_aliases, read};
 pub use load_balancer::LoadBalancer;
 pub use loss::{losses, taken};
 pub use network::Network;

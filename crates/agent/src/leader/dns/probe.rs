@@ -56,7 +56,7 @@ async fn answered(stream: impl AsyncRead + AsyncWrite + Unpin, page: &Page) -> O
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::io::AsyncWriteExt as _;
     use tokio::net::TcpListener;
 
     use super::*;

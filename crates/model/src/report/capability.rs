@@ -1,0 +1,183 @@
+//! Capabilities of agents, and the spec fields that require them.
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::NodeReport;
+
+/// A feature that the leader may use only when every agent supports it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Capability {
+    /// It parses the spec fields that 0.2.0 added.
+    Spec02,
+    /// It parses the spec fields that 0.3.0 added.
+    Spec03,
+    /// It accepts certificates from the fleet's intermediate CA.
+    IntermediateCa,
+    /// It can be a canary.
+    Rollouts,
+    /// It parses specs with any number of YAML aliases and merge keys.
+    UnlimitedAliases,
+    /// It keeps a traffic baseline, and reports its analysis of each revision.
+    TrafficAnalysis,
+    /// A capability of a later version.
+    #[serde(other)]
+    Unknown,
+}
+
+impl Capability {
+    /// The capabilities that this version lists in gossip. Earlier ones follow from the `knows_*` flags.
+    pub const SUPPORTED: [Self; 2] = [Self::UnlimitedAliases, Self::TrafficAnalysis];
+
+    /// The spec fields that require each capability, in the notation of `tests/released/*/spec.txt`. A path covers all fields below it.
+    pub const SPEC_FIELDS: &[(Self, &[&str])] =
+        &[(Self::Spec02, FIELDS_0_2), (Self::Spec03, FIELDS_0_3)];
+
+    /// Returns whether `spec`, as written, has a field that requires this capability. Agents reject even an empty unknown field.
+    pub fn is_required_by(self, spec: &Value) -> bool {
+        let groups = Self::SPEC_FIELDS
+            .iter()
+            .filter(|(capability, _)| *capability == self);
+        groups.flat_map(|(_, fields)| *fields).any(|field| {
+            let (path, expected) = field.split_once(": ").unwrap_or((field, ""));
+            select(spec, path).into_iter().any(|value| match expected {
+                "" => true,
+                "object" => value.is_object(),
+                literal => value.as_str() == Some(literal.trim_matches('"')),
+            })
+        })
+    }
+}
+
+impl NodeReport {
+    /// Returns whether the node's agent has `capability`. Versions cannot tell: 0.3.0 reports itself as 0.2.0.
+    pub fn supports(&self, capability: Capability) -> bool {
+        match capability {
+            Capability::Spec02 => self.knows_origins,
+            Capability::Spec03 => self.knows_files && self.knows_rollouts,
+            Capability::IntermediateCa => self.knows_issuers,
+            Capability::Rollouts => self.knows_rollouts,
+            listed => self.capabilities.contains(&listed),
+        }
+    }
+}
+
+/// Returns the values of `root` at `path`, in which `[]` stands for every item of a list.
+fn select<'a>(root: &'a Value, path: &str) -> Vec<&'a Value> {
+    path.split('.').skip(1).fold(vec![root], |values, segment| {
+        let values = values.into_iter();
+        match segment.strip_suffix("[]") {
+            Some(key) => values
+                .filter_map(|value| value.get(key)?.as_array())
+                .flatten()
+                .collect(),
+            None => values.filter_map(|value| value.get(segment)).collect(),
+        }
+    })
+}
+
+const FIELDS_0_2: &[&str] = &[
+    ".backends[].discovered.send_proxy",
+    ".backends[].discovered.send_proxy_v2",
+    ".backends[].drain_timeout",
+    ".backends[].error_pages",
+    r#".backends[].health_check.type: "ldap""#,
+    r#".backends[].health_check.type: "mysql""#,
+    r#".backends[].health_check.type: "pgsql""#,
+    r#".backends[].health_check.type: "redis""#,
+    r#".backends[].health_check.type: "smtp""#,
+    ".backends[].health_check.user",
+    ".backends[].proto",
+    ".backends[].servers[].check",
+    ".backends[].servers[].send_proxy",
+    ".backends[].servers[].send_proxy_v2",
+    ".frontends[].access",
+    ".frontends[].binds[].tls.ciphers",
+    ".frontends[].binds[].tls.client_header",
+    ".frontends[].binds[].tls.client_verify",
+    ".frontends[].compression",
+    ".frontends[].cors",
+    ".frontends[].error_pages",
+    ".frontends[].forwarded",
+    ".frontends[].hsts",
+    ".frontends[].log",
+    ".frontends[].rate_limits",
+    ".frontends[].redirects[].except_hosts",
+    ".frontends[].redirects[].except_paths",
+    ".frontends[].redirects[].path",
+    ".frontends[].redirects[].replace_prefix",
+    ".frontends[].redirects[].www",
+    ".frontends[].request_headers",
+    ".frontends[].response_headers",
+    ".frontends[].routes[].headers",
+    ".frontends[].routes[].methods",
+    ".frontends[].routes[].networks",
+    ".frontends[].routes[].query",
+    ".frontends[].routes[].share",
+    ".frontends[].routes[].share_by",
+    ".frontends[].routes[].sni",
+    ".load_balancers",
+];
+
+const FIELDS_0_3: &[&str] = &[
+    ".addresses",
+    ".backends[].discovered.maxconn: object",
+    ".backends[].hash_type",
+    ".backends[].health_check.tls",
+    ".backends[].servers[].maxconn: object",
+    ".backends[].sources[].dns.loopback",
+    ".backends[].sources[].docker.loopback",
+    ".backends[].sources[].ec2.loopback",
+    ".backends[].sources[].etcd.loopback",
+    ".backends[].sources[].file.loopback",
+    ".certificates",
+    ".discovery.services.loopback",
+    r#".dns.records[].addresses[]: "moving""#,
+    ".files",
+    ".frontends[].binds[].http3",
+    ".frontends[].rate_limits[].scope",
+    ".load_balancers[].except_instances",
+    ".load_balancers[].except_subnets",
+    ".load_balancers[].except_zones",
+    ".rollout",
+    ".tests",
+];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::spec::read;
+
+    #[test]
+    fn spec_requires_the_capabilities_of_its_written_fields() {
+        for (text, expected) in [
+            (
+                "backends: [{name: a, servers: [{maxconn: 5}]}]",
+                [false, false],
+            ),
+            ("backends: [{health_check: {type: http}}]", [false, false]),
+            (
+                "backends: [{}, {health_check: {type: redis}}]",
+                [true, false],
+            ),
+            (
+                "backends: [{servers: [{maxconn: {fleet: 5}}]}]",
+                [false, true],
+            ),
+            ("frontends: [{binds: [{http3: false}]}]", [false, true]),
+            (
+                "dns: {records: [{addresses: [public, moving]}]}",
+                [false, true],
+            ),
+            ("load_balancers: [{except_zones: [a]}]", [true, true]),
+            ("certificates: []", [false, true]),
+            ("addresses: [{ip: 192.0.2.1}]", [false, true]),
+        ] {
+            let spec = read(text, 100).unwrap();
+            let required = [Capability::Spec02, Capability::Spec03]
+                .map(|capability| capability.is_required_by(&spec));
+            assert_eq!(required, expected, "{text}");
+        }
+    }
+}
