@@ -12,13 +12,12 @@
 use std::path::Path;
 
 use hafleet_api::v1;
+use hafleet_controllers::discovery::container_messages::{answer_of, said_of};
+use hafleet_dataplane::{LocalConfig, LocalConfigStore, ReloadLog};
 use hafleet_model::Revision;
 use jiff::Timestamp;
 
 use crate::config::Config;
-use crate::leader::discovery::{answer_of, said_of};
-use crate::node::local_config::{LocalConfigStore, Own};
-use crate::node::reloads::ReloadLog;
 use crate::trust::tokens::Tokens;
 
 /// `agent.toml` is read, or refused with its name and what is wrong.
@@ -54,7 +53,7 @@ pub fn own_configuration(path: &Path) {
     assert_eq!(document.revision(), Revision::OWN);
     let _ = (own.words(), own.report(None));
     let written = serde_json::to_vec(&*own).expect("JSON");
-    let again: Own = serde_json::from_slice(&written).expect("it reads back");
+    let again: LocalConfig = serde_json::from_slice(&written).expect("it reads back");
     assert_eq!(again, *own);
 }
 

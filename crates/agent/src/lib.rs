@@ -1,17 +1,10 @@
-//! The daemon: composes the other crates into reconcile loops. Nothing else composes.
+//! The daemon. It wires together `hafleet-state`, `hafleet-dataplane`, `hafleet-changes` and `hafleet-controllers`.
 //!
-//! - [`daemon`]: start and end of the process, and what it tells its supervisor. [`config`]: its file.
-//! - [`api`]: what callers ask, one file for each subject.
-//! - [`leader`]: what runs only where this node leads.
-//! - [`node`]: this machine's HAProxy, and what it should run.
-//! - [`health`]: what is wrong with the fleet, in words that all use.
-//! - [`http`]: what machines ask that speak no gRPC: Prometheus, other load balancers.
-//! - [`traces`]: how long a revision takes to be written, and to run on each node.
-//! - [`trust`]: certificates, revocation, joining and the fleet's secrets.
-//!
-//! Under them: [`reconcile`], the one shape of everything that acts; [`peers`], what is asked of other agents;
-//! [`audit`], what was denied and what was changed; [`clocks`], whose wall clocks are apart.
-
+//! - [`daemon`]: startup and shutdown. [`config`]: `agent.toml`.
+//! - [`api`]: the RPC table, queries and gateways. [`request_limits`] and [`audit`] apply to every call.
+//! - [`health`]: the problems and the status of the fleet. [`host`]: the facts and conditions of this machine.
+//! - [`http`] and [`otlp`]: metrics, the dashboard and traces.
+//! - [`trust`]: the identities of nodes and users, and their revocation.
 #![cfg_attr(
     test,
     allow(
@@ -22,31 +15,27 @@
 
 mod api;
 mod audit;
-mod clocks;
 pub mod config;
 mod daemon;
-mod features;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod health;
+mod host;
 mod http;
-mod leader;
-mod node;
-mod peers;
-pub mod reconcile;
-mod traces;
+mod otlp;
+mod ports;
+mod request_limits;
 mod trust;
 
-pub use api::routes::message as route_message;
 pub use config::{Config, ConfigError};
-pub use daemon::apart::Apart;
-pub use daemon::check::check;
-pub use daemon::error::AgentError;
-pub use daemon::run::{run, stop_haproxy};
-pub use daemon::take_over::{
+pub use daemon::adopt::{
     TakeOverError, TakenOver, check_taking_over, forget_taking_over, take_over,
 };
+pub use daemon::check::check;
+pub use daemon::error::AgentError;
+pub use daemon::run::{run, run_vrrp, stop_haproxy};
+pub use daemon::standalone_marker::Apart;
 pub use daemon::tasks::Fall;
-pub use features::Features;
-pub use node::moving::{VrrpError, run as run_vrrp};
+pub use hafleet_changes::rpc::routes::route_message;
+pub use hafleet_state::Features;
 pub use trust::own_certificate::load as own_credentials;

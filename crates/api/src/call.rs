@@ -115,3 +115,16 @@ pub fn required<T: std::str::FromStr<Err: std::fmt::Display>>(
     };
     optional(field, text)?.ok_or_else(absent)
 }
+
+/// Splits a request for a change into its audit note, its author and its message.
+///
+/// # Errors
+/// As [`caller`].
+pub fn received<T>(request: Request<T>) -> Result<(Note, String, T), Status> {
+    Ok((note(&request), author(&request)?, request.into_inner()))
+}
+
+/// Rejects a malformed `node_id`. The relay has already forwarded calls that name another node.
+pub fn this_node(node_id: &str) -> Result<(), Failure> {
+    optional::<NodeId>("node_id", node_id).map(drop)
+}

@@ -2,17 +2,18 @@
 
 use hafleet_api::call::Answer;
 use hafleet_api::v1;
+use hafleet_state::{Fleet, Peer};
 use tonic::{Request, Response};
 
-use super::AdminApi;
-use crate::peers::Peer;
+use crate::audit::AuditLog;
 
 /// So many records are told where nobody says how many.
 const USUAL_LIMIT: u32 = 100;
 
 /// The newest records, newest first by the nodes' clocks.
-pub(super) async fn list(
-    api: &AdminApi,
+pub(crate) async fn list(
+    fleet: &Fleet,
+    audit: &AuditLog,
     request: Request<v1::ListAuditRequest>,
 ) -> Answer<v1::ListAuditResponse> {
     let request = request.into_inner();
@@ -21,11 +22,11 @@ pub(super) async fn list(
         limit => limit,
     };
     let count = usize::try_from(limit).unwrap_or(usize::MAX);
-    let mut records = api.audit.newest(count);
+    let mut records = audit.newest(count);
     let mut missing = Vec::new();
     if !request.this_node_only {
-        let ask = |node| Peer::audit(&api.cluster, node, limit);
-        missing = api.ask_others(ask, &mut records).await;
+        let ask = |node| Peer::audit(&fleet.cluster, node, limit);
+        missing = fleet.ask_others(ask, &mut records).await;
         let time = |record: &v1::AuditRecord| record.at.as_ref().map(|at| (at.seconds, at.nanos));
         records.sort_by_key(|record| std::cmp::Reverse(time(record)));
         records.truncate(count);

@@ -8,20 +8,21 @@ use async_trait::async_trait;
 use hafleet_api::query::Terms;
 use hafleet_api::{Failure, Gate, v1};
 use hafleet_aws::{AskEc2, ConnectEc2, Ec2Settings};
+use hafleet_changes::EMPTY;
 use hafleet_gateways::elb::{Elb, Known, Settings, wanted};
 use hafleet_haproxy::elb::places::Known as Places;
-use hafleet_identity::{ConnectionLimits, Visitors};
+use hafleet_identity::Visitors;
+use hafleet_kit::occupy;
+use hafleet_model::report::Capability;
 use hafleet_model::secrets::{AccessKey, CertificateName, Confidential};
 use hafleet_model::spec::{LoadBalancer, load};
 use hafleet_model::{DocumentKind, Revision, Spec, with_causes};
 use hafleet_query::Asked;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::edits::EMPTY;
-use crate::api::limits::RequestLimits;
-use crate::api::query::AgentQuestions;
-use crate::daemon::ports::Port;
-use hafleet_kit::occupy;
+use super::AdminApi;
+use crate::config::LimitsConfig;
+use crate::ports::Port;
 
 /// How long this node may take to have what the leader has written.
 const FOLLOWING: Duration = Duration::from_secs(5);
@@ -34,10 +35,10 @@ const EARLIER: usize = 100;
 /// Serves the listener until `stop`.
 pub(crate) async fn serve(
     listening: Option<(Settings, Port)>,
-    questions: AgentQuestions,
+    api: AdminApi,
     ec2: ConnectEc2,
     gate: Gate,
-    (connections, requests): (ConnectionLimits, RequestLimits),
+    limits: LimitsConfig,
     stop: CancellationToken,
 ) -> Result<(), String> {
     let Some((config, port)) = listening else {
@@ -45,22 +46,22 @@ pub(crate) async fn serve(
         return Ok(());
     };
     let listener = port.listen().await;
-    let tls = config.has_tls().then_some(&questions.credentials);
-    let visitors = Visitors::listen(listener, tls.map(Arc::as_ref), connections, None);
+    let tls = config.has_tls().then_some(&api.credentials);
+    let visitors = Visitors::listen(listener, tls.map(Arc::as_ref), limits.connections(), None);
     let visitors = visitors.map_err(|error| with_causes(&error))?;
     tracing::info!(address = %config.listen, tls = config.has_tls(), "listening for clients of ELB");
     let ec2 = ec2(Ec2Settings {
         lifecycle: false,
         ..Ec2Settings::default()
     });
-    let agent = Arc::new(AgentElb { questions, ec2 });
-    let deadline = requests.message_deadline;
+    let agent = Arc::new(AgentElb { api, ec2 });
+    let deadline = limits.requests().message_deadline;
     hafleet_gateways::elb::serve(visitors, agent, gate, deadline, stop).await;
     Ok(())
 }
 
 struct AgentElb {
-    questions: AgentQuestions,
+    api: AdminApi,
     ec2: Arc<dyn AskEc2>,
 }
 
@@ -68,39 +69,39 @@ struct AgentElb {
 impl Elb for AgentElb {
     fn key(&self, id: &str) -> Option<AccessKey> {
         let id = CertificateName::new(id).ok()?;
-        let certificates = &self.questions.api.documents.certificates;
-        certificates.secrets().ok()?.access_keys().get(&id).cloned()
+        self.api
+            .fleet
+            .secrets
+            .open()
+            .ok()?
+            .access_keys()
+            .get(&id)
+            .cloned()
     }
 
     fn known(&self) -> Result<Known, Failure> {
-        let api = &self.questions.api;
-        let document = api.documents.specs.document();
+        let api = &self.api;
+        let document = api.fleet.specs.document();
         let loaded = match &document {
-            Some(document) => api.documents.specs.read(document),
+            Some(document) => api.fleet.specs.read(document),
             None => load(EMPTY).map(Arc::new),
         };
-        let secrets = api.documents.certificates.secrets();
-        let secrets = secrets.map_err(|error| Failure::Internal(with_causes(&error)))?;
-        let node = api.documents.inspector.node();
-        let view = Arc::clone(&api.cluster.view().borrow());
-        let live = view.live();
-        // Agents know both since the same version.
-        let outdated = live.filter(|member| !member.report.knows_issuers);
+        let secrets = api.fleet.secrets.open().map_err(Failure::from)?;
+        let node = api.local.renderer.inspector.node();
+
         Ok(Known {
             revision: document.map(|document| document.revision()),
             loaded: loaded.map_err(Failure::InvalidSpec)?,
-            endpoints: api.documents.endpoints.newest().found.endpoints,
+            endpoints: api.fleet.endpoints.newest().found.endpoints,
             certificates: secrets.iter().map(|(name, _)| name.to_string()).collect(),
             address: node.address.to_string(),
-            outdated: outdated
-                .map(|member| member.report.id.to_string())
-                .collect(),
+            outdated: api.fleet.nodes_without(Capability::Spec03),
         })
     }
 
     async fn places(&self, balancers: &[LoadBalancer]) -> Places {
-        let places = &self.questions.api.documents.places;
-        let spec = self.questions.api.documents.specs.newest();
+        let places = &self.api.local.renderer.resolver;
+        let spec = self.api.fleet.specs.newest();
         let spec = spec.map(|loaded| loaded.spec.clone()).unwrap_or_default();
         let spec = Spec {
             load_balancers: balancers.to_vec(),
@@ -124,7 +125,7 @@ impl Elb for AgentElb {
             without_tests: true,
             ..v1::EditSpecRequest::default()
         };
-        let (newest, is_written) = match self.questions.api.client().edit_spec(request).await {
+        let (newest, is_written) = match self.api.client().edit_spec(request).await {
             Ok(written) => {
                 let revision = written.into_inner().revision.unwrap_or_default();
                 (revision.revision.parse().ok(), true)
@@ -146,7 +147,7 @@ impl Elb for AgentElb {
             pem,
             ..v1::PutCertificateRequest::default()
         };
-        let written = self.questions.api.client().put_certificate(request).await;
+        let written = self.api.client().put_certificate(request).await;
         self.settled(written).await
     }
 
@@ -155,23 +156,18 @@ impl Elb for AgentElb {
             name: name.to_owned(),
             ..v1::RemoveCertificateRequest::default()
         };
-        let written = self
-            .questions
-            .api
-            .client()
-            .remove_certificate(request)
-            .await;
+        let written = self.api.client().remove_certificate(request).await;
         self.settled(written).await
     }
 
     fn certificate(&self, name: &str) -> Option<Confidential> {
         let name = CertificateName::new(name).ok()?;
-        let secrets = self.questions.api.documents.certificates.secrets();
+        let secrets = self.api.fleet.secrets.open();
         secrets.ok()?.get(&name).cloned()
     }
 
     fn was_registered(&self, balancer: &str, instance: &str) -> bool {
-        let cluster = &self.questions.api.cluster;
+        let cluster = &self.api.fleet.cluster;
         let kind = DocumentKind::Spec;
         let had = |spec: &Spec| {
             let mut balancers = spec.load_balancers.iter();
@@ -210,7 +206,8 @@ impl Elb for AgentElb {
     }
 
     async fn servers(&self, backends: BTreeSet<String>) -> Asked {
-        self.questions
+        self.api
+            .queries
             .ask(&wanted(backends), Terms::default())
             .await
     }
@@ -232,7 +229,7 @@ impl AgentElb {
 
     /// Waits until this node has `revision` of a document, so that whoever wrote it here reads it here.
     async fn follow(&self, kind: DocumentKind, revision: Revision) {
-        let mut newest = self.questions.api.cluster.document(kind);
+        let mut newest = self.api.fleet.cluster.document(kind);
         let there = newest.wait_for(|document| {
             let document = document.as_ref();
             document.is_some_and(|document| document.revision() >= revision)

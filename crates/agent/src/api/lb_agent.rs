@@ -7,22 +7,19 @@ use async_trait::async_trait;
 use hafleet_api::query::{Questions as _, Terms};
 use hafleet_api::{Failure, Gate, v1};
 use hafleet_cluster::View;
+use hafleet_dataplane::{LocalConfig, LocalConfigError};
 use hafleet_gateways::lb_agent::{Keys, LbAgent, Local, Scope, Sent, Settings};
 use hafleet_identity::{Visitors, WhichUser};
 use hafleet_model::report::ApplyState;
-use hafleet_model::spec::{self, Standing};
-use hafleet_model::{Revision, Spec, with_causes};
+use hafleet_model::{Revision, Spec, spec, with_causes};
 use hafleet_query::{Asked, Missing};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::AdminApi;
-use crate::api::limits::RequestLimits;
-use crate::api::query::AgentQuestions;
-use crate::daemon::ports::Port;
-use crate::node::candidate::Origin;
-use crate::node::local_config::{Own, OwnError};
+use super::AdminApi;
+use crate::config::LimitsConfig;
+use crate::ports::Port;
 
 /// How often a configuration is laid over a spec that somebody else has just changed.
 const MAX_ATTEMPTS: u32 = 3;
@@ -32,16 +29,15 @@ const APPLYING: Duration = Duration::from_secs(25);
 /// Does what callers of lb-agent ask.
 struct AgentLb {
     api: AdminApi,
-    questions: AgentQuestions,
     scope: Scope,
 }
 
 /// Serves the listener until `stop`.
 pub(crate) async fn serve(
     listening: Option<(Settings, Port)>,
-    questions: AgentQuestions,
+    api: AdminApi,
     gate: Gate,
-    limits: (hafleet_identity::ConnectionLimits, RequestLimits),
+    limits: LimitsConfig,
     stop: CancellationToken,
 ) -> Result<(), String> {
     let Some((config, port)) = listening else {
@@ -49,22 +45,21 @@ pub(crate) async fn serve(
         return Ok(());
     };
     let listener = port.listen().await;
-    let (connections, requests) = limits;
-    let tls = config.tls.then_some(&questions.credentials);
+
+    let tls = config.tls.then_some(&api.credentials);
     let visitors = Visitors::listen(
         listener,
         tls.map(Arc::as_ref),
-        connections,
-        which_user(config.keys(), &questions.api),
+        limits.connections(),
+        which_user(config.keys(), &api),
     );
     let visitors = visitors.map_err(|error| with_causes(&error))?;
     tracing::info!(address = %config.listen, tls = config.tls, "listening for callers of lb-agent");
     let agent = AgentLb {
-        api: questions.api.clone(),
-        questions,
+        api,
         scope: config.scope,
     };
-    let deadline = requests.message_deadline;
+    let deadline = limits.requests().message_deadline;
     hafleet_gateways::lb_agent::serve(visitors, Arc::new(agent), gate, config, deadline, stop)
         .await;
     Ok(())
@@ -72,7 +67,7 @@ pub(crate) async fn serve(
 
 /// Who calls, where callers are taken for being on this machine.
 fn which_user(keys: Keys, api: &AdminApi) -> Option<WhichUser> {
-    let inspector = api.documents.inspector.clone();
+    let inspector = api.local.renderer.inspector.clone();
     let users = keys.users;
     let is_asked = keys.local != Local::Refused;
     is_asked.then(|| {
@@ -103,16 +98,16 @@ impl LbAgent for AgentLb {
     async fn servers(&self, backend: &str, scope: Scope) -> Asked {
         let wanted = hafleet_gateways::lb_agent::wanted([backend.to_owned()].into());
         if scope == Scope::Fleet {
-            return self.questions.ask(&wanted, Terms::default()).await;
+            return self.api.queries.ask(&wanted, Terms::default()).await;
         }
-        match self.questions.part(wanted).await {
+        match self.api.queries.part(wanted).await {
             Ok(part) => Asked {
                 parts: vec![part],
                 ..Asked::default()
             },
             Err(failure) => Asked {
                 missing: vec![Missing {
-                    node_id: self.api.node.to_string(),
+                    node_id: self.api.fleet.node.to_string(),
                     reason: failure.to_string(),
                 }],
                 ..Asked::default()
@@ -129,17 +124,18 @@ impl AgentLb {
         comment: String,
     ) -> Result<(), Failure> {
         let spec = spec::of_haproxy_cfg(configuration, &Spec::default());
-        self.api
-            .validate(&spec, Origin::Proposed(Standing::MayApply))
-            .await?;
+        self.api.changes.check_local_config(&spec).await?;
         let given = self
             .api
+            .local
             .local_config
-            .give(Own::new(spec, author, comment))
+            .give(LocalConfig::new(spec, author, comment))
             .await;
         given.map_err(|error| match error {
-            OwnError::Slow => Failure::TimedOut(error.to_string()),
-            OwnError::Keep { .. } | OwnError::Refused(_) => Failure::Internal(error.to_string()),
+            LocalConfigError::Slow => Failure::TimedOut(error.to_string()),
+            LocalConfigError::Keep { .. } | LocalConfigError::Refused(_) => {
+                Failure::Internal(error.to_string())
+            }
         })
     }
 
@@ -148,9 +144,9 @@ impl AgentLb {
         configuration: &str,
         comment: String,
     ) -> Result<Revision, Failure> {
-        if let Some(own) = self.api.local_config.newest() {
+        if let Some(own) = self.api.local.local_config.newest() {
             return Err(Failure::HasOwnConfiguration {
-                node: self.api.node.clone(),
+                node: self.api.fleet.node.clone(),
                 own: own.words(),
             });
         }
@@ -184,7 +180,7 @@ impl AgentLb {
         configuration: &str,
         comment: &str,
     ) -> Result<v1::WriteSpecResponse, Failure> {
-        let specs = &self.api.documents.specs;
+        let specs = &self.api.fleet.specs;
         let current = specs.document();
         let before = match &current {
             None => Spec::default(),
@@ -215,7 +211,7 @@ impl AgentLb {
 
     /// Waits until this node's HAProxy runs `revision`, or a later one.
     async fn applied(&self, revision: Revision) -> Result<(), Failure> {
-        let mut view = self.api.cluster.view();
+        let mut view = self.api.fleet.cluster.view();
         let stands = |view: &View| {
             let apply = view.own().map(|own| own.report.apply.clone())?;
             match apply {
@@ -235,11 +231,11 @@ impl AgentLb {
             Some(Ok(())) => Ok(()),
             Some(Err(error)) => Err(Failure::Internal(format!(
                 "{revision} is the fleet's spec now, and HAProxy of {} could not be brought to it: {error}",
-                self.api.node
+                self.api.fleet.node
             ))),
             None => Err(Failure::TimedOut(format!(
                 "{revision} is the fleet's spec now, and HAProxy of {} was not brought to it within {APPLYING:?}; `hafleet status` tells how it goes",
-                self.api.node
+                self.api.fleet.node
             ))),
         }
     }

@@ -9,40 +9,46 @@ use futures_util::future::join_all;
 use hafleet_api::convert::timestamp;
 use hafleet_api::query::{Questions, Terms};
 use hafleet_api::{Failure, v1};
+use hafleet_changes::NodeStatistics;
 use hafleet_cluster::{Liveness, Member, View};
+use hafleet_controllers::certificates::served::served;
+use hafleet_dataplane::LocalNode;
 use hafleet_haproxy::NodeFigures;
 use hafleet_identity::{Caller, Credentials, Identity};
+use hafleet_kit::occupy;
 use hafleet_model::report::ApplyState;
 use hafleet_model::{DocumentKind, NodeId, with_causes};
 use hafleet_query::{
     Answer, Asked, Check, Evaluation, Expression, Missing, Part, Problem, ProcessInfo, Reading,
     Statistics, Wanted,
 };
+use hafleet_rollout::Baseline;
+use hafleet_state::{Fleet, NoPart, Peer, Permits};
 use jiff::Timestamp;
 use tokio::time::Instant;
 
-use super::status::facts_of;
-use crate::api::{AdminApi, Turns};
-use crate::health::served::served;
-use crate::peers::{NoPart, Peer};
+use crate::health::status::{StatusSource, facts_of};
+use crate::health::traffic::SharedMonitor;
 use crate::trust::security::Guarded;
-use hafleet_kit::occupy;
 
 /// A page without rows.
 const NO_ROWS: &str = "# pxname,svname,type\n";
 
 /// Answers questions with what this agent knows and what its peers tell.
 #[derive(Clone)]
-pub(crate) struct AgentQuestions {
-    pub(crate) api: AdminApi,
+pub(crate) struct QueryApi {
+    pub(crate) fleet: Fleet,
+    pub(crate) local: LocalNode,
+    pub(crate) status: StatusSource,
+    pub(crate) monitor: SharedMonitor,
     pub(crate) credentials: Arc<Credentials>,
     pub(crate) guarded: Guarded,
     /// Where expressions are evaluated.
-    pub(crate) turns: Turns,
+    pub(crate) turns: Permits,
 }
 
 #[async_trait]
-impl Questions for AgentQuestions {
+impl Questions for QueryApi {
     async fn check(&self, check: Check, terms: Terms, caller: &Caller) -> Answer {
         let asked = match check {
             // What everybody has applied is in the view, and need not be asked for.
@@ -80,14 +86,29 @@ impl Questions for AgentQuestions {
     }
 }
 
-impl AgentQuestions {
-    fn view(&self) -> Arc<View> {
-        self.api.cluster.view().borrow().clone()
+#[async_trait]
+impl NodeStatistics for QueryApi {
+    async fn query(
+        &self,
+        node: &NodeId,
+        wanted: &Wanted,
+        timeout: Duration,
+    ) -> Result<Part, NoPart> {
+        let view = self.fleet.view();
+        let member = view.member(node);
+        let member = member.ok_or_else(|| NoPart::silent("it is no longer known".to_owned()))?;
+        self.part_of(member, wanted, timeout).await
     }
 
+    fn baseline(&self) -> Baseline {
+        occupy(|| self.monitor.lock().baseline())
+    }
+}
+
+impl QueryApi {
     /// Asks all known nodes for their part, this one included, all at once.
     pub(crate) async fn ask(&self, wanted: &Wanted, terms: Terms) -> Asked {
-        let view = self.view();
+        let view = self.fleet.view();
         let known = || known(&view, wanted.problems);
         let parts = known().map(|member| self.part_of(member, wanted, terms.node_timeout));
         let mut asked = beginning(&view);
@@ -104,7 +125,7 @@ impl AgentQuestions {
     fn judged(&self, caller: &Caller) -> Asked {
         let caller = facts_of(caller);
         let part = Part {
-            problems: Some(self.api.problems(&self.view(), caller.as_ref())),
+            problems: Some(self.status.problems(&self.fleet.view(), caller.as_ref())),
             ..Part::default()
         };
         Asked {
@@ -115,7 +136,7 @@ impl AgentQuestions {
 
     /// Everybody's facts as gossip tells them, without asking anyone.
     fn as_seen(&self) -> Asked {
-        let view = self.view();
+        let view = self.fleet.view();
         let mut asked = beginning(&view);
         for member in known(&view, false) {
             match &member.liveness {
@@ -129,19 +150,6 @@ impl AgentQuestions {
             }
         }
         asked
-    }
-
-    /// What `node` contributes.
-    pub(crate) async fn part_from(
-        &self,
-        node: &NodeId,
-        wanted: &Wanted,
-        timeout: Duration,
-    ) -> Result<Part, NoPart> {
-        let view = self.view();
-        let member = view.member(node);
-        let member = member.ok_or_else(|| NoPart::silent("it is no longer known".to_owned()))?;
-        self.part_of(member, wanted, timeout).await
     }
 
     async fn part_of(
@@ -159,7 +167,7 @@ impl AgentQuestions {
             if member.is_self {
                 return self.own_part(wanted).await.map_err(NoPart::answered);
             }
-            let forward = Peer::to(&self.api.cluster, id);
+            let forward = Peer::to(&self.fleet.cluster, id);
             let forward = forward.map_err(|error| NoPart::silent(error.to_string()))?;
             let part = forward.part(wanted, timeout).await?;
             if part.message.node_id != id.to_string() {
@@ -177,12 +185,12 @@ impl AgentQuestions {
 
     /// What this node contributes, or why it cannot.
     async fn own_part(&self, wanted: &Wanted) -> Result<Part, String> {
-        let view = self.view();
+        let view = self.fleet.view();
         let own = view.own().ok_or("this node does not know itself yet")?;
-        let seen = self.api.last_seen.borrow().clone();
+        let seen = self.local.last_seen.borrow().clone();
         let figures = match wanted.figures {
             true => {
-                let figures = self.api.figures().await;
+                let figures = self.local.figures().await;
                 let figures = figures.map_err(|error| with_causes(&error))?;
                 if !figures.serves {
                     return Err("no HAProxy runs there".to_owned());
@@ -196,12 +204,11 @@ impl AgentQuestions {
             old.map(|old| u64::from(old.connections)).sum()
         };
         let baseline =
-            (wanted.baseline).then(|| occupy(|| self.api.monitor.lock().baseline().to_json()));
+            (wanted.baseline).then(|| occupy(|| self.monitor.lock().baseline().to_json()));
         let facts = v1::NodePart {
             baseline: baseline.unwrap_or_default(),
             drained: self
-                .api
-                .documents
+                .fleet
                 .overrides
                 .holding()
                 .nodes
@@ -245,7 +252,7 @@ impl AgentQuestions {
             let page = Statistics::parse(NO_ROWS).map_err(garbled)?;
             return Ok((page, ProcessInfo::default()));
         }
-        let words = self.api.documents.inspector.words(mask, needs_info).await;
+        let words = self.local.renderer.inspector.words(mask, needs_info).await;
         let words = words.map_err(|error| with_causes(&error))?;
         let words = words.ok_or("no HAProxy runs there")?;
         let page = if mask == 0 { NO_ROWS } else { &words.stat };
@@ -256,14 +263,14 @@ impl AgentQuestions {
     /// What this node lacks of what keeps a fleet safe.
     fn problems(&self) -> Vec<Problem> {
         let revoked = self.credentials.revocations();
-        let (cluster, documents) = (&self.api.cluster, &self.api.documents);
+        let (cluster, documents) = (&self.fleet.cluster, &self.local.renderer);
         occupy(|| self.guarded.problems(cluster, documents, &revoked))
     }
 
     /// The certificates that this node's HAProxy shows, and the agent's.
     async fn certificate_ends(&self, id: &NodeId) -> Result<Vec<v1::CertificateEnd>, String> {
         let moment = |at: Timestamp| timestamp(at.as_millisecond());
-        let served = served(&self.api.documents).await?.into_iter();
+        let served = served(&self.local.renderer).await?.into_iter();
         let served = served.map(|certificate| v1::CertificateEnd {
             not_after: certificate.not_after.map(moment),
             not_before: certificate.not_before.map(moment),
@@ -273,7 +280,7 @@ impl AgentQuestions {
         let own = self.credentials.facts();
         // It renews itself for as long as the issuer lasts. Only where that has failed its own end counts.
         let is_renewed = Timestamp::now() < own.renewable_from();
-        let issuer = self.api.issuer().filter(|_| is_renewed);
+        let issuer = self.status.issuer().filter(|_| is_renewed);
         let (begin, end) = issuer.map_or((own.not_before, own.not_after), |issuer| {
             (issuer.not_before, issuer.not_after)
         });

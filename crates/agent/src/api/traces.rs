@@ -2,25 +2,24 @@
 
 use hafleet_api::call::{Answer, optional};
 use hafleet_api::v1;
+use hafleet_state::{Fleet, Peer, TraceId, Traces, begun};
 use tonic::{Request, Response};
 
-use super::AdminApi;
-use crate::peers::Peer;
-use crate::traces::{TraceId, begun};
-
-pub(super) async fn get(
-    api: &AdminApi,
+/// Handles `GetTrace`.
+pub(crate) async fn get(
+    fleet: &Fleet,
+    traces: &Traces,
     request: Request<v1::GetTraceRequest>,
 ) -> Answer<v1::GetTraceResponse> {
     let request = request.into_inner();
-    let document = api.revision(optional("revision", &request.revision)?)?;
+    let document = fleet.revision(optional("revision", &request.revision)?)?;
     let header = document.header();
     let revision = header.stamp.revision.to_string();
-    let mut parts = api.traces.of(header);
+    let mut parts = traces.of(header);
     let mut missing = Vec::new();
     if !request.this_node_only {
-        let ask = |node| Peer::trace(&api.cluster, node, &revision);
-        missing = api.ask_others(ask, &mut parts).await;
+        let ask = |node| Peer::trace(&fleet.cluster, node, &revision);
+        missing = fleet.ask_others(ask, &mut parts).await;
         parts.sort_by_key(|part| part.steps.first().map(begun));
     }
     Ok(Response::new(v1::GetTraceResponse {

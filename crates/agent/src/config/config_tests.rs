@@ -198,7 +198,7 @@ fn keys_of_name_servers_are_read_and_never_printed() {
     assert!(config.dns_keys.contains_key("update.example.com"));
     assert!(!format!("{config:?}").contains(secret));
     assert!(
-        crate::daemon::machine::settings(&config)
+        crate::daemon::settings::settings(&config)
             .hidden
             .contains(&file)
     );

@@ -23,7 +23,7 @@ use serde::de::{Deserializer, Error as _};
 
 mod dns_keys;
 mod docker;
-mod faults;
+mod errors;
 mod haproxy;
 mod http;
 mod issuer;
@@ -184,7 +184,7 @@ impl Config {
             let faults = errors.into_iter();
             ConfigError(
                 faults
-                    .map(|error| faults::fault(path, &given, &error))
+                    .map(|error| errors::fault(path, &given, &error))
                     .collect(),
             )
         })?;

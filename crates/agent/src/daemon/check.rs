@@ -7,10 +7,10 @@ use hafleet_gateways::lb_agent::read_token;
 use hafleet_haproxy::{Binary, is_in_use};
 use hafleet_model::with_causes;
 
+use super::error::AgentError;
+use super::log;
+use super::settings::{directories, listen, settings};
 use crate::config::Config;
-use crate::daemon::error::AgentError;
-use crate::daemon::log;
-use crate::daemon::machine::{directories, listen, settings};
 use crate::trust::{joins, own_certificate};
 
 /// Everything that would keep an agent from starting with `config`, in words; empty if nothing would.

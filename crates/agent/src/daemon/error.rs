@@ -8,7 +8,7 @@ use hafleet_haproxy::OpenError;
 use hafleet_identity::sealing::SealingError;
 use hafleet_model::NodeId;
 
-use crate::daemon::tasks::Fall;
+use super::tasks::Fall;
 use crate::trust::own_certificate::OwnCertificateError;
 
 /// Why an agent did not start, or ended by itself.

@@ -13,7 +13,7 @@ pub(crate) use lines::Flush;
 /// # Errors
 /// When the filter is not in the notation of `EnvFilter`; it names the part that is wrong.
 pub(crate) fn filter(config: &LogConfig) -> Result<EnvFilter, String> {
-    EnvFilter::try_new(&config.filter).map_err(|error| {
+    EnvFilter::try_new(with_agent_crates(&config.filter)).map_err(|error| {
         format!(
             "log.filter: {:?} is not a filter: {error}; write info, or hafleet_cluster=debug,info",
             config.filter
@@ -41,4 +41,52 @@ pub(crate) fn begin(config: &LogConfig) -> Result<Flush, String> {
         tracing::debug!(%error, "the process logs already");
     }
     Ok(flush)
+}
+
+/// Extends each directive for the target `hafleet_agent` to the crates that were part of it before 0.4.0.
+fn with_agent_crates(filter: &str) -> String {
+    let directives = filter.split(',').map(str::trim);
+    let suffixes = directives.filter_map(|directive| directive.strip_prefix("hafleet_agent"));
+    let suffixes = suffixes.filter(|suffix| suffix.is_empty() || suffix.starts_with('='));
+    let crates = ["state", "dataplane", "changes", "controllers"];
+    let added = suffixes.flat_map(|suffix| crates.map(|name| format!("hafleet_{name}{suffix},")));
+    // A later directive for the same target wins, so the user's own ones come last.
+    added.chain([filter.to_owned()]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use tracing::{Level, enabled};
+    use tracing_subscriber::layer::SubscriberExt as _;
+
+    use super::*;
+
+    fn debug_targets(directives: &str) -> [bool; 4] {
+        let config = LogConfig {
+            filter: directives.to_owned(),
+            ..LogConfig::default()
+        };
+        let subscriber = tracing_subscriber::registry().with(filter(&config).unwrap());
+        tracing::subscriber::with_default(subscriber, || {
+            [
+                enabled!(target: "hafleet_agent::daemon", Level::DEBUG),
+                enabled!(target: "hafleet_changes::commit", Level::DEBUG),
+                enabled!(target: "hafleet_controllers::dns", Level::DEBUG),
+                enabled!(target: "hafleet_cluster", Level::DEBUG),
+            ]
+        })
+    }
+
+    #[test]
+    fn agent_target_selects_the_crates_that_were_split_from_it() {
+        assert_eq!(debug_targets("info"), [false; 4]);
+        assert_eq!(
+            debug_targets("hafleet_agent=debug,info"),
+            [true, true, true, false]
+        );
+        assert_eq!(
+            debug_targets("hafleet_changes=warn,hafleet_agent=debug"),
+            [true, false, true, false]
+        );
+    }
 }

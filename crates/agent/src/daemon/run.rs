@@ -2,19 +2,20 @@
 
 use std::time::Duration;
 
+use hafleet_controllers::virtual_ip::vrrp::supervisor::{VrrpError, supervise};
 use hafleet_haproxy::Proxy;
+use hafleet_state::Features;
 use rustix::process::{DumpableBehavior, Resource, Rlimit};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
+use super::error::AgentError;
+use super::settings::settings;
+use super::standalone::Standalone;
+use super::start::{DATA_PLANE, start};
+use super::tasks::Panics;
+use super::{log, notify};
 use crate::config::Config;
-use crate::daemon::error::AgentError;
-use crate::daemon::machine::settings;
-use crate::daemon::standalone::Standalone;
-use crate::daemon::start::{DATA_PLANE, start};
-use crate::daemon::tasks::Panics;
-use crate::daemon::{log, notify};
-use crate::features::Features;
 
 /// How long an agent may take to end; a reload is well within.
 const END: Duration = Duration::from_secs(90);
@@ -115,4 +116,14 @@ fn keep_memory_private() {
     if let Err(error) = rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable) {
         tracing::warn!(%error, "core dumps cannot be turned off");
     }
+}
+
+/// Runs `hafleet vrrp` until a signal ends it.
+///
+/// # Errors
+/// If keepalived cannot be supervised.
+pub async fn run_vrrp(config: &Config) -> Result<(), VrrpError> {
+    let _log = log::begin(&config.log).map_err(VrrpError::Log)?;
+    let haproxy_dir = config.haproxy.files_in(&config.data_dir);
+    supervise(&config.data_dir, &haproxy_dir).await
 }

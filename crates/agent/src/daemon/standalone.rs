@@ -5,18 +5,17 @@
 
 use std::time::{Duration, Instant};
 
-use hafleet_haproxy::{Inspector, Proxy, Restart};
-use hafleet_model::DocumentKind;
-use hafleet_model::with_causes;
+use hafleet_dataplane::{hold_certificates, log_restart};
+use hafleet_haproxy::{Inspector, Proxy};
+use hafleet_model::{DocumentKind, with_causes};
 use tokio_util::sync::CancellationToken;
 
+use super::error::AgentError;
+use super::notify;
+use super::resources::{Parts, open_store, open_vault};
+use super::settings::{directories, settings};
+use super::standalone_marker::Apart;
 use crate::config::Config;
-use crate::daemon::apart::Apart;
-use crate::daemon::error::AgentError;
-use crate::daemon::machine::{directories, settings};
-use crate::daemon::notify;
-use crate::daemon::parts::{Parts, open_store, open_vault};
-use crate::node::certificates;
 
 /// For how long a machine that starts waits for the agent's port besides HAProxy.
 const OPENING: Duration = Duration::from_secs(5);
@@ -137,7 +136,7 @@ impl Standalone {
         match restored {
             Ok(Some(restart)) => {
                 self.complaint = None;
-                say(&restart);
+                log_restart(&restart);
             }
             Ok(None) => {}
             Err(error) => {
@@ -154,20 +153,6 @@ impl Standalone {
     }
 }
 
-/// Says what HAProxy runs again, and without what.
-pub(crate) fn say(restart: &Restart) {
-    let revision = restart.revision.map(|revision| revision.to_string());
-    tracing::info!(
-        revision,
-        pid = restart.pid,
-        took = ?restart.took,
-        "HAProxy runs again what it ran last"
-    );
-    for missing in &restart.left_out {
-        tracing::error!(missing, "HAProxy serves without it, until it can be had");
-    }
-}
-
 /// Puts the fleet's certificates back that were in memory and went with it, as far as this node can open them by itself.
 /// HAProxy does without the others for now.
 fn restore_certificates(config: &Config, proxy: &Proxy) {
@@ -177,7 +162,7 @@ fn restore_certificates(config: &Config, proxy: &Proxy) {
         let newest = newest.map_err(|error| with_causes(&error))?;
         let vault = open_vault(config).map_err(|error| with_causes(&error))?;
         let inspector = proxy.inspector();
-        certificates::hold(newest.as_ref(), &vault, inspector.certificates())
+        hold_certificates(newest.as_ref(), &vault, inspector.certificates())
             .map_err(|error| with_causes(&error))
     };
     if let Err(error) = restored() {

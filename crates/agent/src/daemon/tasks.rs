@@ -9,11 +9,10 @@ use std::collections::HashMap;
 use std::fmt;
 use std::panic::PanicHookInfo;
 
+use hafleet_state::{Pace, Reconcile, reconcile};
 use tokio::sync::watch;
 use tokio::task::{Id, JoinSet};
 use tokio_util::sync::CancellationToken;
-
-use crate::reconcile::{self, Pace, Reconcile};
 
 tokio::task_local! {
     /// The name of the task that runs.

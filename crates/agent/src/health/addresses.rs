@@ -3,11 +3,11 @@
 use std::net::IpAddr;
 
 use hafleet_cluster::Member;
+use hafleet_controllers::virtual_ip::status::holders_of;
 use hafleet_model::report::MachineTrouble;
 use hafleet_query::{Level, Problem};
 
 use super::judge::{Scene, at, named, problem};
-use crate::node::moving::holders_of;
 
 /// Two nodes have an address for a moment when it moves, and gossip may be late, in milliseconds.
 const MOMENT_MS: i64 = 5_000;

@@ -8,18 +8,16 @@ use std::net::IpAddr;
 
 use hafleet_cluster::{LinkState, Liveness, Member, Side, View};
 use hafleet_identity::CertificateFacts;
-use hafleet_kit::abridged;
-use hafleet_kit::words as figures;
+use hafleet_kit::{abridged, words as figures};
 use hafleet_model::overrides::Overrides;
 use hafleet_model::report::NodeReport;
 use hafleet_model::{Header, NodeId};
 use hafleet_query::{Level, Problem};
+use hafleet_state::{clocks, describe_role, majority};
 use jiff::Timestamp;
 
 use super::backends;
 use super::machines::machines;
-use crate::clocks;
-use crate::leader::written::{majority, words};
 
 pub(super) const HOUR_MS: i64 = 3_600_000;
 /// The most nodes, and servers, that a sentence names.
@@ -164,7 +162,7 @@ impl<'a> Scene<'a> {
         if self.view.leadership.leader.is_none() {
             let sentence = "Nobody leads: changes, new servers and DNS wait".to_owned();
             problems.push(Problem {
-                cause: words(&self.view.leadership.role),
+                cause: describe_role(&self.view.leadership.role),
                 next: "hafleet status --watch".to_owned(),
                 ..problem("no-leader", Level::Warning, sentence)
             });

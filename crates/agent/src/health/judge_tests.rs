@@ -11,15 +11,15 @@ use hafleet_identity::{ConnectError, Identity, PersonName, Principal, Refusal};
 use hafleet_model::overrides::{AdminState, NodeDrain, Provenance, ServerOverride};
 use hafleet_model::report::{
     ApplyState, BackendTrouble, CertificateState, Change, DataPlane, DataPlaneHealth,
-    MachineTrouble, RepeatedEnds, Standstill, TroubledBackends,
+    EndingCertificate, MachineTrouble, NamelessFrontend, RepeatedEnds, Standstill,
+    TroubledBackends,
 };
-use hafleet_model::report::{EndingCertificate, NamelessFrontend};
 use hafleet_model::rollout::{self, Plan, Rollout, TakenBack};
 use hafleet_model::spec::RolloutRules;
 use hafleet_model::{Digest, DocumentKind, FleetName, Revision, Stamp, Term};
 
 use super::*;
-use crate::health::by_hand::FORGOTTEN_MS;
+use crate::health::overrides::FORGOTTEN_MS;
 
 const NOW: i64 = 1_800_000_000_000;
 

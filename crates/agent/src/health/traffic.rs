@@ -9,19 +9,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use hafleet_changes::scope;
 use hafleet_cluster::{Cluster, View};
-use hafleet_haproxy::elb;
 use hafleet_kit::{file, occupy};
 use hafleet_model::report::{Answers, ApplyState, BackendPace, ChangeReport, NodeReport};
 use hafleet_model::spec::LoadedSpec;
 use hafleet_model::{Digest, DocumentKind, Revision};
 use hafleet_query::Statistics;
 use hafleet_rollout::{Monitor, Sample, SavedIncident, Scope};
+use hafleet_state::{SpecCache, now_ms};
 use parking_lot::Mutex;
 use tokio::time::Instant;
-
-use crate::node::overrides::now_ms;
-use crate::node::spec::SpecCache;
 
 pub(super) use judge::judge;
 
@@ -189,11 +187,6 @@ impl Report {
         let paces = paces.map(|pace| (pace.backend.as_str(), -i64::from(pace.is_notable())));
         incidents.chain(paces).collect()
     }
-}
-
-/// Returns what the change from `before` to `after` affects.
-pub(crate) fn scope(before: &LoadedSpec, after: &LoadedSpec) -> Scope {
-    occupy(|| Scope::between(&elb::expanded(&before.spec), &elb::expanded(&after.spec)))
 }
 
 fn write(path: &Path, incidents: &[SavedIncident]) -> std::io::Result<()> {

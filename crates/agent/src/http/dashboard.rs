@@ -7,20 +7,25 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use axum::Router;
-use hafleet_api::{Gated, Relayed};
+use hafleet_api::call::{Answer, caller};
+use hafleet_api::convert::timestamp;
+use hafleet_api::{Failure, Gated, Relayed, v1};
 use hafleet_dashboard::{
     Cache, Connect, Connection, Door, Host, Person, Session, connection, link, new_secret,
 };
 use hafleet_identity::{Caller, Credentials, Visitor};
 use hafleet_model::Digest;
+use hafleet_state::Fleet;
+use jiff::Timestamp;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 use tonic::service::Routes;
+use tonic::{Request, Response};
 use tower::ServiceExt as _;
 
-use crate::api::limits::Guarded;
 use crate::config::HttpConfig;
-use crate::daemon::ports::Port;
+use crate::ports::Port;
+use crate::request_limits::Guarded;
 
 /// How long a link can be opened.
 const GOOD: Duration = Duration::from_secs(300);
@@ -209,12 +214,33 @@ impl Connect for InName {
     }
 }
 
+/// Makes a link that opens this node's dashboard.
+pub(crate) async fn log_in(
+    fleet: &Fleet,
+    logins: &Option<Logins>,
+    request: Request<v1::CreateLoginRequest>,
+) -> Answer<v1::CreateLoginResponse> {
+    let nobody = || Failure::NoDashboard(fleet.node.clone());
+    let logins = logins.as_ref().ok_or_else(nobody)?;
+    let invited = logins.invite(caller(&request)?.clone());
+    let (url, good) = invited.map_err(|problem| {
+        Failure::Busy(format!(
+            "node {} cannot serve its dashboard now ({problem}); run `hafleet dashboard`, which needs nothing there",
+            fleet.node
+        ))
+    })?;
+    Ok(Response::new(v1::CreateLoginResponse {
+        url,
+        expires_at: Some(timestamp((Timestamp::now() + good).as_millisecond())),
+    }))
+}
+
 #[cfg(test)]
 mod tests {
     use hafleet_identity::{Identity, PersonName, Principal, Role};
 
     use super::*;
-    use crate::daemon::ports::Ports;
+    use crate::ports::Ports;
 
     fn ada() -> Caller {
         let identity = Identity {

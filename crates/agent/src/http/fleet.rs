@@ -2,27 +2,30 @@
 
 use std::collections::BTreeMap;
 
-use hafleet_api::v1::{self, haproxy_status::Health, node_status::Liveness};
+use hafleet_api::v1;
+use hafleet_api::v1::haproxy_status::Health;
+use hafleet_api::v1::node_status::Liveness;
+use hafleet_controllers::certificates::rpc::bundles;
 use hafleet_query::{Level, Problem};
+use hafleet_state::reconcile;
 
+use super::Sources;
 use super::exposition::{Exposition, Kind};
-use crate::api::AdminApi;
-use crate::reconcile;
 
 /// Writes all of it.
-pub(super) fn tell(api: &AdminApi, page: &mut Exposition) {
-    let view = api.cluster.view().borrow().clone();
-    let status = api.status(&view);
+pub(super) fn tell(handles: &Sources, page: &mut Exposition) {
+    let view = handles.fleet.view();
+    let status = handles.status.status(&view);
     let own = status.nodes.iter().find(|node| node.id == status.node_id);
     let leader = status.leadership.clone().unwrap_or_default();
     fleet(page, &status, &leader);
     if let Some(own) = own {
         node(page, own, &status);
     }
-    applies(api, page);
-    rollouts(api, page, &status);
-    agent(api, page);
-    certificates(api, page, own);
+    applies(handles, page);
+    rollouts(handles, page, &status);
+    agent(handles, page);
+    certificates(handles, page, own);
     // Of all agents that know a leader only that one tells `hafleet_problem`, so that it is there once.
     let is_teller = leader.leader.is_empty() || leader.leader == status.node_id;
     let found = status.problems.iter().cloned().map(Problem::from);
@@ -36,12 +39,12 @@ pub(super) fn tell(api: &AdminApi, page: &mut Exposition) {
     );
     let help = "The same from every agent, as it sees the fleet.";
     problems(page, "hafleet_problem_seen", help, &found);
-    sources(api, page);
+    sources(handles, page);
 }
 
 /// Writes what clients have of HAProxy, over reloads; nothing where it does not answer, or the node has none.
-pub(super) async fn clients(api: &AdminApi, page: &mut Exposition) {
-    if let Some(blocker) = &api.blocks.blocker {
+pub(super) async fn clients(handles: &Sources, page: &mut Exposition) {
+    if let Some(blocker) = &handles.blocklist.blocker {
         let (refused, _) = blocker.refused().await;
         page.family(
             "hafleet_blocked_requests_total",
@@ -50,8 +53,8 @@ pub(super) async fn clients(api: &AdminApi, page: &mut Exposition) {
         )
         .figure(&[], refused.values().sum::<u64>());
     }
-    let figures = match api.figures().await {
-        Ok(figures) if !api.is_witness => figures.all,
+    let figures = match handles.local.figures().await {
+        Ok(figures) if !handles.local.renderer.is_witness => figures.all,
         _ => return,
     };
     page.family(
@@ -188,7 +191,7 @@ fn node(page: &mut Exposition, own: &v1::NodeStatus, status: &v1::FleetStatus) {
     .figure(&[], ahead);
 }
 
-fn rollouts(api: &AdminApi, page: &mut Exposition, status: &v1::FleetStatus) {
+fn rollouts(handles: &Sources, page: &mut Exposition, status: &v1::FleetStatus) {
     let tries = status.nodes.iter().filter(|node| !node.tries.is_empty());
     page.family(
         "hafleet_rollout_nodes",
@@ -201,13 +204,13 @@ fn rollouts(api: &AdminApi, page: &mut Exposition, status: &v1::FleetStatus) {
         Kind::Counter,
         "Specs that some nodes ran before the others while this agent led, by what became of them.",
     );
-    for (outcome, count) in api.outcomes.counted() {
+    for (outcome, count) in handles.outcomes.counted() {
         page.figure(&[("outcome", outcome)], count);
     }
 }
 
-fn applies(api: &AdminApi, page: &mut Exposition) {
-    let tally = api.applies.counted();
+fn applies(handles: &Sources, page: &mut Exposition) {
+    let tally = handles.local.metrics.counted();
     page.family(
         "hafleet_applies_total",
         Kind::Counter,
@@ -230,7 +233,7 @@ fn applies(api: &AdminApi, page: &mut Exposition) {
         Kind::Counter,
         "Time that each step of them took.",
     );
-    for (step, took) in api.applies.steps() {
+    for (step, took) in handles.local.metrics.steps() {
         page.figure(&[("step", step)], took.as_secs_f64());
     }
     page.family(
@@ -238,11 +241,11 @@ fn applies(api: &AdminApi, page: &mut Exposition) {
         Kind::Counter,
         "Changes over HAProxy's socket that the agent has put back.",
     )
-    .figure(&[], api.applies.drift());
+    .figure(&[], handles.local.metrics.drift());
 }
 
 /// How the agent itself fares.
-fn agent(api: &AdminApi, page: &mut Exposition) {
+fn agent(handles: &Sources, page: &mut Exposition) {
     page.family(
         "hafleet_rounds_total",
         Kind::Counter,
@@ -252,7 +255,7 @@ fn agent(api: &AdminApi, page: &mut Exposition) {
         page.figure(&[("task", task), ("outcome", "done")], rounds.done)
             .figure(&[("task", task), ("outcome", "failed")], rounds.failed);
     }
-    let handshakes = &api.handshakes;
+    let handshakes = &handles.handshakes;
     page.family(
         "hafleet_connections_total",
         Kind::Counter,
@@ -266,22 +269,22 @@ fn agent(api: &AdminApi, page: &mut Exposition) {
         Kind::Counter,
         "Calls whose caller may not make them.",
     )
-    .figure(&[], api.audit.denied());
+    .figure(&[], handles.audit.denied());
     page.family(
         "hafleet_gossip_received_bytes_total",
         Kind::Counter,
         "Bytes of gossip from other nodes.",
     )
-    .figure(&[], api.cluster.gossip_received_bytes());
+    .figure(&[], handles.fleet.cluster.gossip_received_bytes());
     page.family(
         "hafleet_gossip_frames_refused_total",
         Kind::Counter,
         "Gossip that was refused: broken, too old, or of another fleet.",
     )
-    .figure(&[], api.cluster.refused_frames());
+    .figure(&[], handles.fleet.cluster.refused_frames());
 }
 
-fn certificates(api: &AdminApi, page: &mut Exposition, own: Option<&v1::NodeStatus>) {
+fn certificates(handles: &Sources, page: &mut Exposition, own: Option<&v1::NodeStatus>) {
     page.family(
         "hafleet_certificate_expiry_timestamp_seconds",
         Kind::Gauge,
@@ -291,12 +294,12 @@ fn certificates(api: &AdminApi, page: &mut Exposition, own: Option<&v1::NodeStat
     if let Some(end) = agents {
         page.figure(&[("use", "agent"), ("name", "")], end.seconds);
     }
-    let bundles = api.bundles().unwrap_or_default().into_iter();
+    let bundles = bundles(&handles.fleet).unwrap_or_default().into_iter();
     let leaves = bundles.filter_map(|(name, bundle)| Some((name.to_string(), bundle.ok()?)));
     let leaves: Vec<_> = leaves
         .map(|(name, bundle)| (name, bundle.leaf().clone()))
         .collect();
-    let served = api.served.borrow().clone();
+    let served = handles.served.borrow().clone();
     let shown = served.iter();
     let mut ends: BTreeMap<_, _> = shown
         .filter_map(|one| Some((&one.name, one.not_after?)))
@@ -342,8 +345,8 @@ fn problems(page: &mut Exposition, family: &str, help: &str, problems: &[Problem
 }
 
 /// Only the leader asks sources and writes names.
-fn sources(api: &AdminApi, page: &mut Exposition) {
-    if let Some(status) = api.discovery.status() {
+fn sources(handles: &Sources, page: &mut Exposition) {
+    if let Some(status) = handles.discovery.status() {
         let mut all = |name, help, figure: &dyn Fn(&v1::SourceStatus) -> i64| {
             page.family(name, Kind::Gauge, help);
             for source in &status.sources {
@@ -380,7 +383,7 @@ fn sources(api: &AdminApi, page: &mut Exposition) {
             page.figure(&[("backend", &backend.backend)], held);
         }
     }
-    if let Some(status) = api.dns.status() {
+    if let Some(status) = handles.dns.status() {
         page.family(
             "hafleet_dns_name_published",
             Kind::Gauge,

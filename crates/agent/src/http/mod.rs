@@ -5,15 +5,15 @@
 //! - [`statsd`]: the same, for receivers to which figures are pushed.
 //! - [`dashboard`]: pages for people.
 //! - [`fleet`]: what the agent knows, as figures. [`haproxy`]: HAProxy's statistics, under the [`names`] of its own exporter, as far as
-//!   they are [`wanted`].
+//!   they are [`selection`].
 
 pub(crate) mod dashboard;
 pub(crate) mod exposition;
 mod fleet;
 mod haproxy;
 mod names;
+mod selection;
 pub(crate) mod statsd;
-mod wanted;
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -22,39 +22,63 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::extract::{Extension, Request, State};
 use axum::middleware::{Next, from_fn_with_state};
-use axum::response::{IntoResponse, Response};
+use axum::response::IntoResponse as _;
+use axum::response::Response;
 use axum::routing::get;
 use axum::{Json, Router};
 use futures_util::stream;
 use hafleet_api::http::is_for_loopback;
 use hafleet_api::v1::node_status::Liveness;
+use hafleet_changes::Outcomes;
+use hafleet_controllers::blocklist::controller::Blocklist;
+use hafleet_controllers::certificates::served::ServedCertificates;
+use hafleet_controllers::discovery::requests::DiscoveryHandle;
+use hafleet_controllers::dns::requests::DnsHandle;
+use hafleet_dataplane::LocalNode;
 use hafleet_gateways::lb_agent::read_token;
-use hafleet_identity::{ConnectionLimits, Credentials, Visitor, Visitors};
+use hafleet_identity::{ConnectionLimits, Credentials, HandshakeCounts, Visitor, Visitors};
 use hafleet_model::report::DataPlaneHealth;
 use hafleet_model::{Digest, with_causes};
+use hafleet_state::Fleet;
 use http::{HeaderMap, StatusCode, Uri, header};
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 use tower_http::CompressionLevel;
 use tower_http::compression::CompressionLayer;
 
-use crate::api::AdminApi;
+use crate::audit::AuditLog;
 use crate::config::HttpConfig;
-use crate::daemon::ports::Port;
-use dashboard::Services;
+use crate::health::status::StatusSource;
+use crate::ports::Port;
+use dashboard::{Logins, Services};
 use exposition::{Exposition, Format};
-use wanted::Wanted;
+use selection::Wanted;
+
+/// The handles from which metrics and pages are made.
+pub(crate) struct Sources {
+    pub(crate) fleet: Fleet,
+    pub(crate) local: LocalNode,
+    pub(crate) status: StatusSource,
+    pub(crate) blocklist: Blocklist,
+    pub(crate) served: ServedCertificates,
+    pub(crate) discovery: DiscoveryHandle,
+    pub(crate) dns: DnsHandle,
+    pub(crate) outcomes: Outcomes,
+    pub(crate) audit: AuditLog,
+    pub(crate) handshakes: Arc<HandshakeCounts>,
+    pub(crate) logins: Option<Logins>,
+}
 
 /// What the pages are made of.
 struct Pages {
-    api: AdminApi,
+    handles: Sources,
     config: HttpConfig,
 }
 
 /// Serves the listener until `stop`.
 pub(crate) async fn serve(
     listening: Option<(HttpConfig, Port)>,
-    api: AdminApi,
+    handles: Sources,
     credentials: Arc<Credentials>,
     services: Services,
     limits: ConnectionLimits,
@@ -69,10 +93,10 @@ pub(crate) async fn serve(
     let visitors = Visitors::listen(listener, tls.map(Arc::as_ref), limits, None);
     let visitors = visitors.map_err(|error| with_causes(&error))?;
     tracing::info!(address = %config.listen, tls = config.tls, "listening for HTTP");
-    let for_people = api.logins.clone();
+    let for_people = handles.logins.clone();
     let for_people = for_people
         .map(|logins| dashboard::router(&config, logins, Arc::clone(&credentials), services));
-    let for_machines = router(Pages { api, config });
+    let for_machines = router(Pages { handles, config });
     let router = for_machines.merge(for_people.unwrap_or_default());
     hafleet_api::http::serve(visitors, router, stop).await;
     Ok(())
@@ -146,18 +170,18 @@ impl HttpConfig {
 
 /// Whether this node should get traffic: its HAProxy serves what it was given, and nobody has drained it.
 async fn ready(State(pages): State<Arc<Pages>>) -> Response {
-    let api = &pages.api;
-    let view = api.cluster.view().borrow().clone();
-    let Some(own) = view.member(&api.node) else {
+    let handles = &pages.handles;
+    let view = handles.fleet.view();
+    let Some(own) = view.member(&handles.fleet.node) else {
         return unready("this node does not know itself yet");
     };
     let report = &own.report;
-    let is_drained = api
-        .documents
+    let is_drained = handles
+        .fleet
         .overrides
         .holding()
         .nodes
-        .contains_key(&api.node);
+        .contains_key(&handles.fleet.node);
     let has_configuration = report.apply.running().is_some() || report.own_configuration.is_some();
     match report.data_plane.health {
         _ if report.is_witness => unready("this node runs no HAProxy"),
@@ -174,8 +198,8 @@ fn unready(why: &str) -> Response {
 
 /// The nodes of the fleet, as Prometheus's HTTP service discovery takes them. All have the port of this one.
 async fn targets(State(pages): State<Arc<Pages>>) -> Response {
-    let api = &pages.api;
-    let status = api.status(&api.cluster.view().borrow().clone());
+    let handles = &pages.handles;
+    let status = handles.status.status(&handles.fleet.view());
     let port = pages.config.listen.port();
     let there = status.nodes.iter().filter(|node| !node.removed);
     let targets = there.filter_map(|node| {
@@ -199,16 +223,16 @@ async fn metrics(State(pages): State<Arc<Pages>>, uri: Uri, headers: HeaderMap) 
         Ok(wanted) => wanted,
         Err(why) => return (StatusCode::BAD_REQUEST, format!("{why}\n")).into_response(),
     };
-    let api = &pages.api;
+    let handles = &pages.handles;
     let format = Format::accepted(&headers);
     let labels = [
-        ("fleet", api.fleet.to_string()),
-        ("node", api.node.to_string()),
+        ("fleet", handles.fleet.name.to_string()),
+        ("node", handles.fleet.node.to_string()),
     ];
     let mut exposition = Exposition::new(format, &labels);
-    fleet::tell(api, &mut exposition);
-    fleet::clients(api, &mut exposition).await;
-    haproxy::tell(&api.documents.inspector, &wanted, &mut exposition).await;
+    fleet::tell(handles, &mut exposition);
+    fleet::clients(handles, &mut exposition).await;
+    haproxy::tell(&handles.local.renderer.inspector, &wanted, &mut exposition).await;
     let kind = [(header::CONTENT_TYPE, format.content_type())];
     let parts = exposition.finish().into_iter().map(Ok::<_, Infallible>);
     (kind, Body::from_stream(stream::iter(parts))).into_response()

@@ -15,12 +15,10 @@ use hafleet_cluster::{Cluster, View};
 use hafleet_identity::{CertificateFacts, Holder, Principal};
 use hafleet_kit::file;
 use hafleet_model::{Digest, NodeId};
+use hafleet_state::{Activation, Outcome, Pace, Peer, Reconcile};
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use tokio::sync::watch;
-
-use crate::peers::Peer;
-use crate::reconcile::{Activation, Outcome, Pace, Reconcile};
 
 pub(crate) const PACE: Pace = super::revocations::PACE;
 

@@ -10,11 +10,11 @@ use hafleet_identity::issuer::{ISSUER_FILE, ISSUER_KEY_FILE};
 use hafleet_identity::{CertificateFacts, Credentials, IssueRequest, Issuer, KeyRequest};
 use hafleet_kit::file;
 use hafleet_model::{Secrets, with_causes};
+use hafleet_state::SecretStore;
 use tokio::time::{sleep, timeout};
 
 use super::own_certificate::renewed_files;
 use crate::config::Config;
-use crate::node::certificates::CertificateCache;
 
 /// How long a node waits for what the others have.
 const ARRIVAL: Duration = Duration::from_secs(5);
@@ -26,13 +26,13 @@ const LOOK: Duration = Duration::from_millis(100);
 pub(crate) struct Issuers {
     pub(crate) config: Arc<Config>,
     pub(crate) credentials: Arc<Credentials>,
-    pub(crate) certificates: CertificateCache,
+    pub(crate) certificates: SecretStore,
 }
 
 impl Issuers {
     /// The fleet's issuer, if it has one that an authority of ours stands behind.
     pub(crate) fn newest(&self) -> Option<Issuer> {
-        let secrets = self.certificates.secrets().ok()?;
+        let secrets = self.certificates.open().ok()?;
         let mut issuers = all(&self.config, &secrets);
         issuers.find(|issuer| self.credentials.vouch_for_issuer(issuer))
     }
@@ -52,7 +52,7 @@ impl Issuers {
 
     /// Whether `issuer` is among the fleet's secrets.
     pub(crate) fn is_stored(&self, issuer: &Issuer) -> bool {
-        let secrets = self.certificates.secrets();
+        let secrets = self.certificates.open();
         secrets.is_ok_and(|secrets| secrets.issuer() == Some(&issuer.to_secret()))
     }
 }

@@ -23,8 +23,8 @@ use jiff::Timestamp;
 use tonic::{Request, Response, Status};
 
 use super::admissions::Admissions;
-use super::door::Door;
 use super::issuer::Issuers;
+use super::join_listener::Door;
 use super::tokens::{KeptToken, TokenRefusal, Tokens};
 use crate::audit::AuditLog;
 use crate::config::Config;

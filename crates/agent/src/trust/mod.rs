@@ -3,18 +3,19 @@
 //! - [`own_certificate`] and [`renewal`]: its own certificate, key and authorities, from their files.
 //! - [`issuer`]: the fleet's, with which each node renews its certificate.
 //! - [`revocations`]: lists of revoked certificates, from and to all others.
-//! - [`tokens`], [`joins`] and [`door`]: new nodes that obtain their certificates here.
+//! - [`tokens`], [`joins`] and [`join_listener`]: new nodes that obtain their certificates here.
 //! - [`admissions`]: the record of certified users and nodes.
-//! - [`vault`]: the fleet's secrets, sealed and opened.
+//! - [`rpc`] and [`users`]: the RPC handlers.
 //! - [`security`]: what this node lacks of what keeps a fleet safe.
 
 pub(crate) mod admissions;
-pub(crate) mod door;
 pub(crate) mod issuer;
+pub(crate) mod join_listener;
 pub(crate) mod joins;
 pub(crate) mod own_certificate;
 pub(crate) mod renewal;
 pub(crate) mod revocations;
+pub(crate) mod rpc;
 pub(crate) mod security;
 pub(crate) mod tokens;
-pub(crate) mod vault;
+pub(crate) mod users;

@@ -14,6 +14,7 @@ use std::time::Duration;
 use futures_util::future::select_all;
 use hafleet_api::call::Intent;
 use hafleet_cluster::Cluster;
+use hafleet_controllers::certificates::writer::CertificateWriter;
 use hafleet_discovery::DirectoryWatch;
 use hafleet_identity::certificate::Serial;
 use hafleet_identity::{Credentials, IdentityFiles, Issuer, KeyRequest};
@@ -21,6 +22,7 @@ use hafleet_kit::file;
 use hafleet_model::overrides::RemovalReason;
 use hafleet_model::report::CertificateState;
 use hafleet_model::{Digest, Document, DocumentKind, NodeId, with_causes};
+use hafleet_state::{Activation, Outcome, Pace, Peer, Reconcile, now_ms};
 use jiff::{SignedDuration, Timestamp};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -28,10 +30,6 @@ use tokio::time::Instant;
 use super::issuer::{self, Issuers};
 use super::own_certificate;
 use crate::config::Config;
-use crate::leader::certificates::CertificateWriter;
-use crate::node::overrides::now_ms;
-use crate::peers::Peer;
-use crate::reconcile::{Activation, Outcome, Pace, Reconcile};
 
 /// Where the kernel reports no changes, the files are still read at this interval.
 pub(crate) const PACE: Pace = Pace {
@@ -87,7 +85,7 @@ impl RenewalLoop {
                 watches.push(DirectoryWatch::of(file));
             }
         }
-        let cluster = writer.cluster.clone();
+        let cluster = writer.fleet.cluster.clone();
         Self {
             in_use: None,
             config,
@@ -191,9 +189,9 @@ impl RenewalLoop {
 
     /// Refuses nodes that somebody or EC2 has removed long ago, and that come back with what they had then.
     fn shut_out(&self) {
-        let overrides = self.writer.documents.overrides.newest();
+        let overrides = self.writer.fleet.overrides.newest();
         let latest = now_ms().saturating_sub(RETURN_MS);
-        let removed = overrides.overrides.removed.iter().filter(|(_, removal)| {
+        let removed = overrides.value.removed.iter().filter(|(_, removal)| {
             let is_final = matches!(
                 removal.reason,
                 RemovalReason::Forgotten | RemovalReason::Terminated

@@ -15,11 +15,9 @@ use hafleet_identity::revocation::{self, AuthorityId, RevocationList};
 use hafleet_identity::{Credentials, RevocationError, Revocations};
 use hafleet_kit::file;
 use hafleet_model::{Digest, DocumentKind, NodeId};
+use hafleet_state::{Activation, Outcome, Pace, Peer, Reconcile};
 use parking_lot::Mutex;
 use tokio::sync::watch;
-
-use crate::peers::Peer;
-use crate::reconcile::{Activation, Outcome, Pace, Reconcile};
 
 /// Changes of the view come by themselves.
 pub(crate) const PACE: Pace = Pace {

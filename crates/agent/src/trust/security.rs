@@ -5,19 +5,19 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use hafleet_cluster::{Cluster, LinkState, View};
+use hafleet_dataplane::Renderer;
 use hafleet_haproxy::Inspector;
 use hafleet_identity::sealing::SealedText;
 use hafleet_identity::{Holder, Revocations};
 use hafleet_kit::file;
 use hafleet_model::{DocumentKind, NodeId};
 use hafleet_query::{Level, Problem};
+use hafleet_state::clocks;
 use rustix::process::geteuid;
 
-use crate::clocks;
+use super::revocations;
 use crate::config::Config;
 use crate::health::{machines, outdated};
-use crate::node::documents::Documents;
-use crate::trust::revocations;
 
 /// The name that `hafleet pki init` gives the authority's key.
 const AUTHORITY_KEY: &str = "ca-key.pem";
@@ -64,18 +64,18 @@ impl Guarded {
     pub(crate) fn problems(
         &self,
         cluster: &Cluster,
-        documents: &Documents,
+        renderer: &Renderer,
         revoked: &Revocations,
     ) -> Vec<Problem> {
         let view = cluster.view().borrow().clone();
-        let inspector = &documents.inspector;
+        let inspector = &renderer.inspector;
         let programs = [self.program.as_deref(), inspector.program()];
         let found = [
             self.readable_key(),
             self.authority_key(),
             self.local_users(),
             self.access_logs(),
-            self.reached_agent(documents),
+            self.reached_agent(renderer),
             self.open_secrets(cluster),
             self.secrets_of_revoked(cluster, &view, revoked),
             self.root(inspector),
@@ -171,9 +171,9 @@ impl Guarded {
     }
 
     /// People may lead clients there. Who did it with 0.2.0 and before was not warned.
-    fn reached_agent(&self, documents: &Documents) -> Option<Problem> {
-        let spec = documents.specs.newest()?;
-        let warnings = documents.places.known().agents.warnings(&spec.spec);
+    fn reached_agent(&self, renderer: &Renderer) -> Option<Problem> {
+        let spec = renderer.fleet.specs.newest()?;
+        let warnings = renderer.resolver.known().agents.warnings(&spec.spec);
         let words = [
             "Clients reach an agent through HAProxy".to_owned(),
             format!("In the spec, {}", warnings.first()?),

@@ -8,15 +8,15 @@ mod lines;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use hafleet_dataplane::LocalNode;
+use hafleet_kit::occupy;
 use hafleet_query::RowKind;
+use hafleet_state::{Activation, Outcome, Pace, Reconcile};
 use tokio::net::{UdpSocket, lookup_host};
 use tokio::time::timeout;
 
-use crate::api::AdminApi;
 use crate::config::StatsdConfig;
-use crate::reconcile::{Activation, Outcome, Pace, Reconcile};
 use figures::Counted;
-use hafleet_kit::occupy;
 
 /// How long looking up a name and sending may take.
 const DEADLINE: Duration = Duration::from_secs(2);
@@ -24,16 +24,16 @@ const DEADLINE: Duration = Duration::from_secs(2);
 /// Sends figures.
 pub(crate) struct StatsdLoop {
     config: StatsdConfig,
-    api: AdminApi,
+    local: LocalNode,
     counted: Counted,
 }
 
 impl StatsdLoop {
-    pub(crate) fn new(config: StatsdConfig, api: AdminApi) -> Self {
-        api.documents.inspector.follow_old_processes();
+    pub(crate) fn new(config: StatsdConfig, local: LocalNode) -> Self {
+        local.renderer.inspector.follow_old_processes();
         Self {
             config,
-            api,
+            local,
             counted: Counted::new(),
         }
     }
@@ -50,12 +50,12 @@ impl StatsdLoop {
     async fn read(&mut self) -> Option<Vec<String>> {
         let kinds = [RowKind::Frontend, RowKind::Backend, RowKind::Server];
         let mask = kinds.iter().map(|kind| kind.mask()).sum();
-        let inspector = &self.api.documents.inspector;
-        let clients = self.api.figures().await.ok()?.all;
+        let inspector = &self.local.renderer.inspector;
+        let clients = self.local.figures().await.ok()?.all;
         let serving = inspector.words(mask, true).await.ok()??;
         let old = inspector.words_of_old_processes().await;
         let figures = occupy(|| self.counted.round(clients, &serving, &old))?;
-        let node = self.api.node.as_str();
+        let node = self.local.fleet.node.as_str();
         Some(lines::datagrams(&self.config, node, &figures))
     }
 
@@ -100,7 +100,8 @@ impl Reconcile for StatsdLoop {
         };
         let sent = self.send(&datagrams).await;
         let error = sent.as_ref().err().cloned();
-        self.api
+        self.local
+            .fleet
             .cluster
             .report(|report| report.unsent_figures = error);
         match sent {

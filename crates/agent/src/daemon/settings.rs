@@ -1,0 +1,117 @@
+//! What an agent's file means for the machine: directories, ports, and the settings of its parts.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use hafleet_cluster::{ClusterConfig, Timing};
+use hafleet_haproxy::{Sandbox, Settings};
+use hafleet_kit::file;
+use hafleet_state::removed_nodes;
+use tokio::net::TcpListener;
+
+use super::error::AgentError;
+use crate::config::Config;
+use crate::ports::bind;
+use crate::trust::joins::Issuing;
+use crate::trust::{issuer, own_certificate};
+
+pub(crate) fn directories(config: &Config) -> Result<(), AgentError> {
+    for path in [
+        &config.data_dir,
+        &config.data_dir.join("haproxy"),
+        &config.haproxy.files_in(&config.data_dir),
+        &config.haproxy.runtime_dir,
+    ] {
+        make(path).map_err(|source| AgentError::Directory {
+            path: path.display().to_string(),
+            source,
+        })?;
+    }
+    Ok(())
+}
+
+/// Makes a directory that others may not enter (mode 0750), and sees whether the agent may write there.
+fn make(path: &Path) -> std::io::Result<()> {
+    file::make_directory_with(path, 0o750)?;
+    rustix::fs::access(
+        path,
+        rustix::fs::Access::WRITE_OK | rustix::fs::Access::EXEC_OK,
+    )?;
+    Ok(())
+}
+
+/// Takes the agent's own port, without which it is in no fleet.
+pub(crate) fn listen(address: SocketAddr) -> Result<TcpListener, AgentError> {
+    bind(address).map_err(|source| AgentError::Listen { address, source })
+}
+
+pub(crate) fn settings(config: &Config) -> Settings {
+    let directory = config.haproxy.files_in(&config.data_dir);
+    Settings {
+        binary: config.haproxy.binary.clone(),
+        process: config.haproxy.process(),
+        config_file: config.haproxy.config_file.clone(),
+        master_socket: config.haproxy.master_socket.clone(),
+        handover: config.haproxy.handover,
+        firewall: config.haproxy.firewall,
+        settle: config.haproxy.settle.duration(),
+        secrets_dir: config.haproxy.secrets_dir.clone(),
+        hidden: own_files(config),
+        ..Settings::new(
+            config.node_context(),
+            directory,
+            &config.haproxy.runtime_dir,
+            Sandbox::of_this_program(),
+        )
+    }
+}
+
+/// Keys and secrets that this agent is told of or keeps, which no configuration of HAProxy has a use for. Some may not be there.
+fn own_files(config: &Config) -> Vec<PathBuf> {
+    let mut files = vec![
+        config.tls.key.clone(),
+        own_certificate::renewed_files(config).key,
+        config.secrets.key_file.clone(),
+        config.data_dir.join("state.redb"),
+        config.data_dir.join("fleet-keys.json"),
+        Issuing::tokens_in(&config.data_dir),
+    ];
+    files.extend(issuer::files(config));
+    files.extend(
+        config
+            .issuer
+            .own()
+            .into_iter()
+            .flatten()
+            .map(Path::to_owned),
+    );
+    files.extend(config.etcd.password_file.clone());
+    files.extend(config.etcd.key.clone());
+    files.extend(config.docker.key.clone());
+    files.extend(config.dns_secret_files());
+    let tokens = config.lb_agent.iter().flat_map(|part| &part.tokens);
+    files.extend(tokens.map(|token| token.file.clone()));
+    files.extend(config.http.iter().flat_map(|part| part.tokens.clone()));
+    files
+}
+
+pub(crate) fn cluster_config(config: &Config) -> ClusterConfig {
+    ClusterConfig {
+        data_address: config.haproxy.address,
+        ports: config.ports(),
+        weight: config.weight,
+        is_witness: config.witness,
+        member_retention: config.member_retention(),
+        removed: removed_nodes,
+        zone: config.zone.clone(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        seeds: config.seeds.clone(),
+        asks_first: true,
+        timing: Timing::from_interval(config.gossip_interval.duration()),
+        ..ClusterConfig::new(
+            config.fleet.clone(),
+            config.node_id.clone(),
+            config.address(),
+        )
+    }
+}

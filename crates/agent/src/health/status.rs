@@ -1,0 +1,312 @@
+//! The fleet as this node sees it.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::BoxStream;
+use hafleet_api::call::{Answer, caller, this_node};
+use hafleet_api::convert::{duration, timestamp};
+use hafleet_api::v1;
+use hafleet_changes::{CriticalProblems, rollout_message};
+use hafleet_cluster::{Liveness, Member, Role, View};
+use hafleet_controllers::virtual_ip::status::addresses;
+use hafleet_dataplane::LocalNode;
+use hafleet_haproxy::{NodeFigures, OldProcess};
+use hafleet_identity::{Caller, CertificateFacts, certificate, issuer};
+use hafleet_model::overrides::{Provenance, Removal};
+use hafleet_model::spec::NodeAddress;
+use hafleet_model::{DocumentKind, NodeId, Stamp, with_causes};
+use hafleet_query::{Level, Problem};
+use hafleet_state::{Fleet, clocks, majority};
+use tokio_stream::wrappers::WatchStream;
+use tonic::{Request, Response, Status};
+
+use super::activity::Activity;
+use super::change_history::ChangeHistory;
+use super::{Scene, judge};
+
+/// The status of the fleet, now and after each change.
+pub(crate) type Watch = BoxStream<'static, Result<v1::FleetStatus, Status>>;
+
+/// Handles `GetStatus`.
+pub(crate) async fn get(
+    source: &StatusSource,
+    request: Request<v1::GetStatusRequest>,
+) -> Answer<v1::FleetStatus> {
+    let view = source.fleet.view();
+    let caller = facts_of(caller(&request)?);
+    Ok(Response::new(source.status_for(&view, caller.as_ref())))
+}
+
+/// Handles `WatchStatus`.
+pub(crate) async fn watch(
+    source: &StatusSource,
+    request: Request<v1::WatchStatusRequest>,
+) -> Answer<Watch> {
+    let caller = facts_of(caller(&request)?);
+    let (source, views) = (
+        source.clone(),
+        WatchStream::new(source.fleet.cluster.view()),
+    );
+    let statuses = views.map(move |view| Ok(source.status_for(&view, caller.as_ref())));
+    Ok(Response::new(statuses.boxed()))
+}
+
+/// Handles `GetNode`.
+pub(crate) async fn node(
+    source: &StatusSource,
+    request: Request<v1::GetNodeRequest>,
+) -> Answer<v1::NodeDetail> {
+    this_node(&request.get_ref().node_id)?;
+    let view = source.fleet.view();
+    let status = source.status(&view);
+    let mut nodes = status.nodes.into_iter();
+    let reloads = source.local.reloads.newest_first().into_iter();
+    let seen = source.local.last_seen.borrow().clone();
+    let figures = source.local.figures().await;
+    if let Err(error) = &figures {
+        tracing::warn!(error = %with_causes(error), "HAProxy does not say how many connections it has");
+    }
+    let figures = figures.ok();
+    Ok(Response::new(v1::NodeDetail {
+        node: nodes.find(|node| node.id == source.fleet.node.as_str()),
+        reloads: reloads.map(Into::into).collect(),
+        old_processes: old_processes(&seen.old_processes, figures.as_ref()),
+        drift: seen.drift,
+        overrides_revision: text(seen.overrides),
+        current_connections: figures.map(|figures| figures.serving_connections()),
+        activity: source.activity.newest(),
+        taken_out: source
+            .local
+            .renderer
+            .inspector
+            .by_hand()
+            .servers()
+            .into_keys()
+            .collect(),
+    }))
+}
+
+/// The processes that finish, oldest first: those that were `seen`, and one that was told since, with their connections of now.
+fn old_processes(seen: &[OldProcess], figures: Option<&NodeFigures>) -> Vec<v1::OldProcess> {
+    let now = |pid: u32| figures.and_then(|figures| figures.old.get(&pid)).copied();
+    let told = |pid, age, connections| v1::OldProcess {
+        pid,
+        age: Some(duration(age)),
+        connections: u32::try_from(connections).unwrap_or(u32::MAX),
+    };
+    let known = seen.iter().map(|old| {
+        let connections = now(old.pid).unwrap_or(old.connections.into());
+        told(old.pid, old.age, connections)
+    });
+    let new = figures.iter().flat_map(|figures| &figures.old);
+    let new = new.filter(|(pid, _)| seen.iter().all(|old| old.pid != **pid));
+    let new = new.map(|(pid, connections)| told(*pid, Duration::ZERO, *connections));
+    known.chain(new).collect()
+}
+
+/// Assembles the status of the fleet, for RPCs, metrics and rollouts.
+#[derive(Clone)]
+pub(crate) struct StatusSource {
+    pub(crate) fleet: Fleet,
+    pub(crate) local: LocalNode,
+    pub(crate) history: ChangeHistory,
+    pub(crate) activity: Activity,
+}
+
+impl CriticalProblems for StatusSource {
+    fn critical(&self) -> BTreeSet<String> {
+        let view = self.fleet.view();
+        let problems = self.problems(&view, None).into_iter();
+        let critical = problems.filter(|problem| problem.level == Level::Critical);
+        let named = critical.map(|problem| format!("{} {}", problem.id, problem.subject));
+        named.map(|name| name.trim_end().to_owned()).collect()
+    }
+}
+
+impl StatusSource {
+    /// What is wrong with the fleet as this node sees it, the worst first; and with the certificate of whoever asks.
+    pub(crate) fn problems(&self, view: &View, caller: Option<&CertificateFacts>) -> Vec<Problem> {
+        let spec = self
+            .fleet
+            .cluster
+            .document(DocumentKind::Spec)
+            .borrow()
+            .clone();
+        let loaded = self.fleet.specs.newest();
+        let addresses = loaded
+            .iter()
+            .flat_map(|loaded| loaded.spec.virtual_routers());
+        let addresses: Vec<_> = addresses.map(|(address, _)| address).collect();
+        judge(&Scene {
+            view,
+            overrides: &self.fleet.overrides.holding(),
+            spec: spec.as_ref().map(|spec| spec.header()),
+            changed: &|backend, since_ms| self.history.before(backend, since_ms),
+            lost: &self.fleet.conflicts_of(DocumentKind::Spec),
+            addresses: &addresses,
+            has_issuer: self.issuer().is_some(),
+            caller,
+            now_ms: jiff::Timestamp::now().as_millisecond(),
+        })
+    }
+
+    /// What the certificate of the fleet's issuer says, if it has one.
+    pub(crate) fn issuer(&self) -> Option<CertificateFacts> {
+        let secrets = self.fleet.secrets.open().ok()?;
+        issuer::describe(secrets.issuer()?).ok()
+    }
+
+    /// The fleet as this node sees it.
+    pub(crate) fn status(&self, view: &View) -> v1::FleetStatus {
+        self.status_for(view, None)
+    }
+
+    /// The same for somebody with a certificate, who is told when that ends soon.
+    fn status_for(&self, view: &View, caller: Option<&CertificateFacts>) -> v1::FleetStatus {
+        let overrides = self.fleet.overrides.holding();
+        let problems = self.problems(view, caller);
+        let apart = clocks::apart(view);
+        let leader = view.leadership.leader.as_ref();
+        let spec = self.fleet.specs.document();
+        let spec = spec.map(|spec| spec.stamp().digest);
+        let rollout = spec.and_then(|spec| overrides.rollout_beside(spec).cloned());
+        let nodes = view.members.iter().map(|member| {
+            let id = &member.report.id;
+            let drain = overrides.nodes.get(id);
+            let is_canary = rollout.as_ref().is_some_and(|one| one.nodes.contains(id));
+            let mut status = node_status(member);
+            if member.report.tries.is_some() && !is_canary {
+                // It is about to run the fleet's spec again, and whoever waits for that waits for this node too.
+                status.own_configuration = None;
+                status.tries.clear();
+            }
+            v1::NodeStatus {
+                leader: leader == Some(id),
+                drained: drain.map(|drain| Provenance::clone(&drain.provenance).into()),
+                clock_ahead: apart.get(id).map(|seconds| pbjson_types::Duration {
+                    seconds: *seconds,
+                    nanos: 0,
+                }),
+                ..status
+            }
+        });
+        let newest = |kind| {
+            let document = self.fleet.cluster.document(kind).borrow().clone();
+            document.map(|document| document.header().clone().into())
+        };
+        let conflicts = self.fleet.conflicts_of(DocumentKind::Spec).into_iter();
+        let blocked = self.fleet.blocks.holding().networks.len();
+        let majority = majority(view.known_count());
+        let issuer = self.issuer().map(|issuer| issuer.serial.to_string());
+        v1::FleetStatus {
+            fleet: self.fleet.name.to_string(),
+            node_id: self.fleet.node.to_string(),
+            leadership: Some(leadership(view)),
+            nodes: nodes.collect(),
+            spec: newest(DocumentKind::Spec),
+            conflicts: conflicts.map(Into::into).collect(),
+            majority: u32::try_from(majority).unwrap_or(u32::MAX),
+            at: Some(timestamp(jiff::Timestamp::now().as_millisecond())),
+            endpoints: newest(DocumentKind::Endpoints),
+            unmet_seeds: view.unmet_seeds.clone(),
+            removed: overrides.removed.into_iter().map(removed_node).collect(),
+            problems: problems.into_iter().map(Into::into).collect(),
+            judged: true,
+            issuer: issuer.unwrap_or_default(),
+            rollout: rollout.map(|rollout| rollout_message(view, &rollout)),
+            blocked_networks: u32::try_from(blocked).unwrap_or(u32::MAX),
+            addresses: addresses(&self.fleet, view),
+        }
+    }
+}
+
+/// What the certificate of `caller` says.
+pub(crate) fn facts_of(caller: &Caller) -> Option<CertificateFacts> {
+    certificate::facts(&caller.certificate).ok()
+}
+
+fn leadership(view: &View) -> v1::Leadership {
+    use v1::leadership::Role as Told;
+    let leadership = &view.leadership;
+    let (role, reason) = match &leadership.role {
+        Role::Leader(_) => (Told::Leader, ""),
+        Role::Follower(..) => (Told::Follower, ""),
+        Role::Settling { reason } => (Told::Settling, *reason),
+        Role::Unfit { reason } => (Told::Unfit, reason.as_str()),
+    };
+    v1::Leadership {
+        role: role.into(),
+        leader: text(leadership.leader.as_ref()),
+        term: leadership.term.0,
+        reason: reason.to_owned(),
+    }
+}
+
+/// What a member says of itself, and whether it lives.
+fn node_status(member: &Member) -> v1::NodeStatus {
+    use v1::node_status::Liveness as Told;
+    let report = member.report.as_ref().clone();
+    let held = |kind| text(report.held.get(&kind).map(|stamp: &Stamp| stamp.revision));
+    let address = |kind| text(report.addresses.get(&kind).map(IpAddr::to_string));
+    let (liveness, reason) = match &member.liveness {
+        Liveness::Live | Liveness::Suspect { .. } => (Told::Live, ""),
+        Liveness::Dead { reason } => (Told::Dead, reason.as_str()),
+    };
+    v1::NodeStatus {
+        held_revision: held(DocumentKind::Spec),
+        endpoints: Some(v1::EndpointsStatus {
+            held_revision: held(DocumentKind::Endpoints),
+            applied_revision: text(report.endpoints.applied),
+            error: report.endpoints.error.unwrap_or_default(),
+        }),
+        public_address: address(NodeAddress::Public),
+        private_address: address(NodeAddress::Private),
+        ipv6_address: address(NodeAddress::Ipv6),
+        id: report.id.to_string(),
+        address: report.address.to_string(),
+        data_address: report.data_address.to_string(),
+        zone: report.zone.unwrap_or_default(),
+        version: report.version,
+        generation: report.generation,
+        liveness: liveness.into(),
+        liveness_reason: reason.to_owned(),
+        apply: Some(report.apply.into()),
+        haproxy: Some(report.data_plane.into()),
+        weight: report.weight.into(),
+        certificate: report.certificate.map(Into::into),
+        revocations: report.revocations.into_iter().collect(),
+        join_address: text(report.join_address),
+        unfit: report.unfit.unwrap_or_default(),
+        witness: report.is_witness,
+        removed: !member.is_counted,
+        instance: text(report.instance),
+        settling: report.is_settling,
+        own_configuration: report.own_configuration.map(Into::into),
+        tries: text(report.tries.map(|tries| tries.spec)),
+        new: report.is_new,
+        origin: text(report.origin),
+        knows_origins: report.knows_origins,
+        answers: report.answers.map(Into::into),
+        // What others say of it is added by who asks for it.
+        leader: false,
+        drained: None,
+        clock_ahead: None,
+    }
+}
+
+fn removed_node((node, removal): (NodeId, Removal)) -> v1::RemovedNode {
+    v1::RemovedNode {
+        node_id: node.to_string(),
+        reason: removal.reason.as_str().to_owned(),
+        generation: removal.generation,
+        provenance: Some(removal.provenance.into()),
+    }
+}
+
+/// As the API says what may be absent.
+fn text(value: Option<impl ToString>) -> String {
+    value.map(|value| value.to_string()).unwrap_or_default()
+}

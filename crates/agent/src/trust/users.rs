@@ -1,0 +1,148 @@
+//! People's certificates, by the fleet's issuer, which any agent gives and revokes; and their way into the dashboard.
+
+use std::time::{Duration, SystemTime};
+
+use futures_util::future::join_all;
+use hafleet_api::call::{Answer, caller, note, required};
+use hafleet_api::{Failure, v1};
+use hafleet_identity::authority::CERTIFICATE_VALIDITY;
+use hafleet_identity::{Holder, IssueRequest, Issuer, PersonName, Principal, RevokeRequest, Role};
+use hafleet_model::with_causes;
+use jiff::Timestamp;
+use tonic::{Request, Response};
+
+use super::rpc::{TrustApi, taken};
+
+/// Certifies a key for a person.
+pub(crate) async fn certify(
+    trust: &TrustApi,
+    request: Request<v1::CertifyPersonRequest>,
+) -> Answer<v1::CertifyPersonResponse> {
+    let (note, caller) = (note(&request), caller(&request)?.clone());
+    let request = request.into_inner();
+    let name: PersonName = required("name", &request.name)?;
+    let role: Role = required("role", &request.role)?;
+    let principal = Principal::Person { name, role };
+    note.about(principal.to_string());
+    // Whoever has a node's key on its machine is root there.
+    if caller
+        .identity
+        .node_id()
+        .is_some_and(|node| *node != trust.fleet.node)
+    {
+        let denied = Failure::Denied {
+            caller: caller.identity.principal.to_string(),
+            method: "CertifyPerson",
+            needed: Role::Admin.as_str(),
+        };
+        return Err(denied.into());
+    }
+    let lasting = match request.lasting {
+        Some(lasting) => Duration::try_from(lasting).map_err(|_| Failure::InvalidArgument {
+            field: "lasting",
+            problem: "it is before its beginning".to_owned(),
+        })?,
+        None => CERTIFICATE_VALIDITY,
+    };
+    let own = trust.confirm_caller(&caller).await?;
+    let lasting = lasting.min(CERTIFICATE_VALIDITY);
+    if own.is_temporary && (!request.temporary || Timestamp::now() + lasting > own.not_after) {
+        let refusal = "can issue only certificates with an earlier --expires-in";
+        return Err(Failure::TemporaryCertificate(refusal).into());
+    }
+    let credentials = trust.revocations.credentials();
+    let revocations = credentials.revocations();
+    let wanted = IssueRequest {
+        is_temporary: request.temporary,
+        valid_for: lasting,
+        revoked_before: revocations.revoked_before(&Holder::from(&principal)),
+        ..IssueRequest::new(principal)
+    };
+    let issuer = trust.fleets_issuer().await?;
+    let certified = issuer.certify(&request.request, &wanted, SystemTime::now());
+    let certificate_pem = certified.map_err(|error| Failure::InvalidArgument {
+        field: "request",
+        problem: with_causes(&error),
+    })?;
+    let admitted_by = Holder::from(&caller.identity.principal);
+    let recorded = trust.issuing.record(&certificate_pem, &admitted_by);
+    recorded.map_err(Failure::Internal)?;
+    Ok(Response::new(v1::CertifyPersonResponse {
+        certificate_pem,
+        authorities_pem: credentials.authorities_pem(),
+        revocations_pem: revocations.to_pem(),
+    }))
+}
+
+/// Revokes all certificates of a person. All other agents fetch the list.
+pub(crate) async fn revoke(
+    trust: &TrustApi,
+    request: Request<v1::RevokePersonRequest>,
+) -> Answer<v1::PublishRevocationsResponse> {
+    let note = note(&request);
+    let name: PersonName = required("name", &request.get_ref().name)?;
+    note.about(name.to_string());
+    trust.confirm_caller(caller(&request)?).await?;
+    let issuer = trust.fleets_issuer().await?;
+    let credentials = trust.revocations.credentials();
+    let earlier = credentials.lists_by_issuers();
+    let wanted = RevokeRequest {
+        serials: Vec::new(),
+        holders: vec![Holder::Person(name)],
+    };
+    let earlier = earlier.iter().map(AsRef::as_ref);
+    let list = issuer.revoke(earlier, &wanted, SystemTime::now());
+    let list = list.map_err(|error| Failure::Internal(with_causes(&error)))?;
+    // The loop that renews this node's certificate may not have seen it yet.
+    credentials.know_issuer(issuer);
+    Ok(Response::new(taken(trust, list.as_bytes()).await?))
+}
+
+/// Lists the admissions that all reachable nodes know, and names the nodes that may know more.
+pub(crate) async fn list_admissions(
+    trust: &TrustApi,
+    _: Request<v1::ListAdmissionsRequest>,
+) -> Answer<v1::ListAdmissionsResponse> {
+    let record = &trust.issuing.admissions;
+    let live = trust.fleet.others();
+    let fetches = live
+        .iter()
+        .map(|node| record.fetch(&trust.fleet.cluster, node));
+    let failures = join_all(fetches).await.into_iter().filter_map(Result::err);
+    let view = trust.fleet.view();
+    let unreachable = view
+        .members
+        .iter()
+        .filter(|member| member.is_counted && !member.is_self && !live.contains(&member.report.id))
+        .map(|member| format!("{}: unreachable", member.report.id));
+    let revocations = trust.revocations.credentials().revocations();
+    let mut admissions = record.list();
+    for admission in &mut admissions {
+        let holder = Holder::from_path(&admission.holder);
+        let cutoff = holder.and_then(|holder| revocations.revoked_before(&holder));
+        let not_before = admission.not_before.unwrap_or_default().seconds;
+        admission.revoked = cutoff.is_some_and(|cutoff| not_before < cutoff.as_second());
+    }
+    Ok(Response::new(v1::ListAdmissionsResponse {
+        admissions,
+        missing: failures.chain(unreachable).collect(),
+    }))
+}
+
+/// Returns this node's record of admissions to a peer.
+pub(crate) async fn fetch_admissions(
+    trust: &TrustApi,
+    _: Request<v1::FetchAdmissionsRequest>,
+) -> Answer<v1::ListAdmissionsResponse> {
+    Ok(Response::new(v1::ListAdmissionsResponse {
+        admissions: trust.issuing.admissions.list(),
+        missing: Vec::new(),
+    }))
+}
+
+impl TrustApi {
+    async fn fleets_issuer(&self) -> Result<Issuer, Failure> {
+        let issuer = self.issuing.issuers.arriving().await;
+        issuer.ok_or_else(|| Failure::NoIssuer("the fleet has no issuer".to_owned()))
+    }
+}

@@ -1,0 +1,186 @@
+//! The path of `hafleet apply`.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use hafleet_api::call::Intent;
+use hafleet_api::{Failure, v1};
+use hafleet_cluster::Expect;
+use hafleet_dataplane::{LocalNode, SpecOrigin};
+use hafleet_model::rollout::Rollout;
+use hafleet_model::spec::{Finding, Standing};
+use hafleet_model::{Document, Revision};
+use hafleet_state::{Features, Fleet, Permits, Traces, Written};
+use tokio::sync::watch;
+
+use crate::commit::{Cause, SpecWriter};
+use crate::files::SpecFiles;
+use crate::rollout::outcomes::Outcomes;
+use crate::rollout::waves::{ApplyOptions, Delivery};
+use crate::rollout::{CriticalProblems, NodeStatistics, Rollouts};
+use crate::rollout_store::{Ending, RolloutStore};
+use crate::validate::Validator;
+use crate::validate::undo::check_undo;
+
+/// The services that change the spec.
+#[derive(Clone)]
+pub struct Changes {
+    pub(crate) fleet: Fleet,
+    pub(crate) local: LocalNode,
+    pub(crate) validator: Validator,
+    pub(crate) writer: Arc<SpecWriter>,
+    /// The transitions and the status of rollouts.
+    pub rollouts: Rollouts,
+    /// Limits how many specs are validated at once for callers who may not apply them.
+    pub permits: Permits,
+}
+
+/// A spec that a caller wants to apply.
+pub(crate) struct Proposal {
+    pub(crate) text: String,
+    /// The contents of its files that the fleet may lack, by name.
+    pub(crate) files: HashMap<String, String>,
+    pub(crate) origin: SpecOrigin,
+    /// The revision that it must replace.
+    pub(crate) expected: Option<Revision>,
+    /// The revision that it is based on. It must not undo a later one.
+    pub(crate) seen: Option<Revision>,
+    pub(crate) options: ApplyOptions,
+}
+
+/// The result of [`Changes::apply`].
+pub(crate) enum Applied {
+    /// The spec is the fleet's.
+    Committed(Written),
+    /// The spec is the candidate of a rollout.
+    Staged(v1::WriteSpecResponse),
+}
+
+impl Changes {
+    /// Creates the services of the node `local`.
+    pub fn new(
+        local: LocalNode,
+        features: Features,
+        traces: Traces,
+        statistics: Arc<dyn NodeStatistics>,
+        problems: Arc<dyn CriticalProblems>,
+    ) -> Self {
+        let (fleet, specs) = (|| local.fleet.clone(), local.fleet.specs.clone());
+        let store = RolloutStore { fleet: fleet() };
+        let validator = Validator {
+            fleet: fleet(),
+            renderer: local.renderer.clone(),
+            files: SpecFiles { specs },
+            features,
+        };
+        let writer = Arc::new(SpecWriter::new(validator.clone(), store.clone(), traces));
+        let rollouts = Rollouts {
+            fleet: fleet(),
+            validator: validator.clone(),
+            writer: Arc::clone(&writer),
+            store,
+            statistics,
+            problems,
+            status: watch::Sender::default(),
+            outcomes: Outcomes::default(),
+        };
+        // Each validation may take 1 GiB.
+        let permits = Permits::new(1, "checks of specs");
+        Self {
+            fleet: fleet(),
+            local,
+            validator,
+            writer,
+            rollouts,
+            permits,
+        }
+    }
+
+    /// Validates the spec `text` with one HAProxy, for use as this node's local configuration.
+    pub async fn check_local_config(&self, text: &str) -> Result<(), Failure> {
+        let rendered = self
+            .local
+            .renderer
+            .read(text, SpecOrigin::Proposed(Standing::MayApply))?;
+        self.validator.ask_haproxy(&rendered, text).await.map(drop)
+    }
+
+    /// Parses and validates a proposal, and then commits it or starts its rollout.
+    ///
+    /// [`SpecWriter::commit`] writes up to three documents. The leader may fail between any two writes, so their order matters:
+    ///
+    /// 1. **Overrides.** After an edit, they get the edited candidate in addition to the old one. Canaries therefore never run a candidate
+    ///    that lacks an edit of their spec (invariant I19). Otherwise, a candidate that the new spec would revive is rolled back (I16).
+    /// 2. **Endpoints.** They get copies of the static servers that the new spec leaves to discovery, so that no backend becomes empty.
+    /// 3. **Spec.** This write is the commit.
+    /// 4. **Overrides.** They record the end of a canary or last wave. The new spec has already ended it, so this write may fail.
+    pub(crate) async fn apply(
+        &self,
+        proposal: Proposal,
+        intent: Intent,
+    ) -> Result<Applied, Failure> {
+        let (rollouts, store) = (&self.rollouts, &self.rollouts.store);
+        let (origin, author) = (proposal.origin, intent.author.as_str());
+
+        // Parse the text and resolve its files.
+        let resolved = self
+            .validator
+            .files
+            .proposal(&proposal.text, proposal.files, None)
+            .await?;
+        let text = resolved.text.as_str();
+
+        // Protect the changes of other users. That check holds only for the revision that it saw.
+        let checked = proposal.seen.and(self.fleet.specs.document());
+        let expected = proposal
+            .expected
+            .or(checked.map(|checked| checked.revision()));
+        let mut warnings = check_undo(&self.fleet, text, author, proposal.seen, None).await?;
+
+        // Start a rollout if the spec needs one. Its controller commits the spec later.
+        let staged = |current: &Document, rollout: &Rollout, written, warnings: Vec<Finding>| {
+            let mut response = rollouts.apply_response(current, rollout, written);
+            response.warnings = warnings.into_iter().map(Into::into).collect();
+            Ok(Applied::Staged(response))
+        };
+        let analysis = match rollouts.delivery(text, &intent, proposal.options).await? {
+            Delivery::InProgress(current, rollout) => {
+                return staged(&current, &rollout, None, warnings);
+            }
+            Delivery::Waves(current, new) => {
+                let last_wave = self.fleet.promoted();
+                let (rollout, written, own) = rollouts.begin(text, origin, expected, *new).await?;
+                if let Some(last_wave) = last_wave {
+                    store
+                        .interrupt_last_wave(&last_wave, author, &Ending::cut_short(author))
+                        .await;
+                }
+                return staged(&current, &rollout, written, [own, warnings].concat());
+            }
+            Delivery::Aborts(rollout) => {
+                warnings.push(store.abort_for_current_spec(&rollout, author).await?);
+                None
+            }
+            Delivery::Guarded(plan) => Some(*plan),
+            Delivery::Direct => None,
+        };
+
+        // Otherwise validate it and commit it now.
+        let spec = self.writer.validate(text, origin, &intent).await?;
+        let expect = expected.map_or(Expect::Any, Expect::Revision);
+        let mut written = self
+            .writer
+            .commit(spec, Cause::Replace, expect, intent.clone())
+            .await?;
+        written.warnings.extend(warnings);
+
+        // A single load balancer has no canary, so the controller analyses the committed spec.
+        if let Some(plan) = analysis
+            && let Err(failure) = store.guard(plan, written.header.stamp, intent).await
+        {
+            let warning = format!("this change will not be rolled back automatically: {failure}");
+            written.warnings.push(Finding::new("", warning));
+        }
+        Ok(Applied::Committed(written))
+    }
+}

@@ -1,0 +1,56 @@
+//! Address lists on their way into the spec.
+//!
+//! `hafleet file put` usually runs unattended with a feed, so it skips and reports bad lines of a deny list. `apply` skips nothing.
+
+use std::sync::Arc;
+
+use hafleet_api::v1::spec_edit::Action;
+use hafleet_api::{Failure, v1};
+use hafleet_kit::occupy;
+use hafleet_model::spec::{Finding, NetworkList, SpecFile};
+
+use super::SpecWriter;
+
+impl SpecWriter {
+    /// Converts the deny lists among `edits` to plain CIDRs, and returns a warning for each list with skipped lines.
+    ///
+    /// # Errors
+    /// Rejects a list that has lost most of its networks, unless the edit allows that.
+    pub(crate) fn read_lists(&self, edits: &mut [v1::SpecEdit]) -> Result<Vec<Finding>, Failure> {
+        let Some(newest) = self.fleet.specs.newest() else {
+            return Ok(Vec::new());
+        };
+        let (lists, deny_lists) = (&self.validator.renderer.lists, newest.spec.deny_lists());
+        let mut warnings = Vec::new();
+        for edit in edits {
+            let name = edit.file.as_str();
+            let previous = newest.spec.files.get(name).and_then(SpecFile::text);
+            let is_deny_list = edit.action() == Action::Put && deny_lists.contains(name);
+            let Some(previous) = previous.filter(|_| is_deny_list) else {
+                continue;
+            };
+            let list = occupy(|| match edit.force {
+                true => NetworkList::parse(&edit.content),
+                false => lists.guard().parse_deny_list(&edit.content, previous),
+            });
+            let objection = occupy(|| list.objection(NetworkList::first_words(previous).count()));
+            if let Some(why) = objection.filter(|_| !edit.allow_shorter) {
+                let skipped = list.problems().map(|problems| format!(" ({problems})"));
+                let problem = format!(
+                    "{name} blocks clients, and {why}{}: the previous list stays. If the new one is right, add --allow-shorter",
+                    skipped.unwrap_or_default()
+                );
+                lists.refuse(name, why, Arc::clone(previous));
+                return Err(Failure::InvalidArgument {
+                    field: "content",
+                    problem,
+                });
+            }
+            let problems = list.problems();
+            warnings
+                .extend(problems.map(|problems| Finding::new(format!("files.{name}"), problems)));
+            edit.content = list.text;
+        }
+        Ok(warnings)
+    }
+}

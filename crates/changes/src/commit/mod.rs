@@ -1,0 +1,208 @@
+//! The only code that writes the spec.
+
+mod candidate;
+mod deny_lists;
+pub(crate) mod edits;
+pub(crate) mod endpoints;
+
+use std::sync::Arc;
+
+use hafleet_api::call::Intent;
+use hafleet_api::v1::trace_part::Work;
+use hafleet_api::{Failure, v1};
+use hafleet_cluster::{Expect, WriteRequest};
+use hafleet_dataplane::SpecOrigin;
+use hafleet_kit::Stopwatch;
+use hafleet_model::rollout::Rollout;
+use hafleet_model::{Document, DocumentKind, Overrides, Revision, Texts};
+use hafleet_state::unwritten;
+use hafleet_state::{Author, Fleet, OverridesUpdate, Traces, Written, now_ms};
+use parking_lot::Mutex;
+
+use crate::rollout_store::{Ending, RolloutStore, expect_spec, node_names};
+use crate::validate::{ValidatedSpec, Validator};
+use candidate::CandidateEffect;
+use edits::Waiting;
+use endpoints::keep_serving;
+
+/// Commits specs on the leader, and keeps the overrides and the endpoints consistent with them.
+pub(crate) struct SpecWriter {
+    fleet: Fleet,
+    validator: Validator,
+    store: RolloutStore,
+    traces: Traces,
+    /// Held during an edit, the start of a canary and a promotion, so that no candidate misses an edit (invariant I19).
+    edit_lock: tokio::sync::Mutex<()>,
+    /// Edits that wait for the lock, and that its holder may commit together with its own.
+    waiting: Mutex<Vec<Waiting>>,
+}
+
+/// The relation of a committed spec to the one before it.
+#[derive(Clone, Copy)]
+pub(crate) enum Cause<'a> {
+    /// It replaces that spec.
+    Replace,
+    /// It is the result of these edits, which a candidate must get too.
+    Edits(&'a Arc<[v1::SpecEdit]>),
+    /// It rolls back a last wave. The caller records the end of that rollout.
+    Revert,
+}
+
+impl SpecWriter {
+    pub(crate) fn new(validator: Validator, store: RolloutStore, traces: Traces) -> Self {
+        Self {
+            fleet: validator.fleet.clone(),
+            validator,
+            store,
+            traces,
+            edit_lock: tokio::sync::Mutex::default(),
+            waiting: Mutex::default(),
+        }
+    }
+
+    /// Validates `text` for a commit with `intent`, if this node leads.
+    pub(crate) async fn validate<'a>(
+        &self,
+        text: &'a str,
+        origin: SpecOrigin,
+        intent: &Intent,
+    ) -> Result<ValidatedSpec<'a>, Failure> {
+        self.fleet.expect_leader()?;
+        let mut stopwatch = Stopwatch::default();
+        if !intent.spent.is_zero() {
+            stopwatch.done("prepare the call", intent.spent);
+        }
+        self.validator.validate(text, origin, stopwatch).await
+    }
+
+    /// Makes `spec` the fleet's newest spec. The numbered writes must keep their order; [`crate::Changes::apply`] gives the reasons.
+    pub(crate) async fn commit(
+        &self,
+        mut spec: ValidatedSpec<'_>,
+        cause: Cause<'_>,
+        expect: Expect,
+        intent: Intent,
+    ) -> Result<Written, Failure> {
+        let (text, author) = (spec.text(), intent.author.as_str());
+        let (current, last_wave) = (self.fleet.specs.document(), self.fleet.promoted());
+        let edits = match cause {
+            Cause::Edits(edits) if !edits.is_empty() => Some(edits),
+            _ => None,
+        };
+        // 1a. The overrides get the edited candidate.
+        let effect = match current.as_ref().zip(edits) {
+            Some((current, edits)) => self.edit_candidate(current, text, edits, &intent).await?,
+            None => CandidateEffect::None,
+        };
+        let is_same = |current: &Arc<Document>| {
+            current.body() == text
+                && [Expect::Any, Expect::Revision(current.revision())].contains(&expect)
+        };
+        let written = if let Some(current) = current.filter(is_same) {
+            Written::as_it_is(&self.fleet.cluster, &current, author).await
+        } else {
+            spec.stopwatch.begin("store it on a majority");
+            // 1b. Or they lose a candidate that the new spec would revive.
+            if let CandidateEffect::None = effect {
+                spec.warnings
+                    .extend(self.store.make_way(text, Author::of(&intent)).await?);
+            }
+            // 2. The endpoints get the static servers that the new spec leaves to discovery.
+            keep_serving(&self.fleet, text, author).await;
+            // 3. The spec.
+            let request = WriteRequest {
+                kind: DocumentKind::Spec,
+                body: text.into(),
+                expect,
+                author: author.to_owned(),
+                comment: intent.comment.clone(),
+                force: intent.force,
+                texts: spec.files,
+            };
+            let written = self.fleet.cluster.write(request).await.map_err(unwritten)?;
+            // 4a. The overrides record the end of a canary that cannot take the edits.
+            if let CandidateEffect::Ends(ending) = effect {
+                spec.warnings.push(self.end_canary(ending, author).await);
+            }
+            self.traces
+                .add(&written.header, Work::Write, &spec.stopwatch.take(), None);
+            Written::from(written)
+        };
+        // 4b. Or the end of a last wave.
+        let revision = Some(written.header.stamp.revision);
+        let last_wave = last_wave.filter(|_| !matches!(cause, Cause::Revert));
+        if let Some(rollout) = last_wave.filter(|rollout| rollout.promoted() != revision) {
+            let ending = match edits {
+                Some(_) => Ending::cut_short(author),
+                None => Ending::Replaced(format!("{author} replaced it during the last wave")),
+            };
+            self.store
+                .interrupt_last_wave(&rollout, author, &ending)
+                .await;
+        }
+        Ok(written.with(spec.warnings))
+    }
+
+    /// Commits `text`, which nodes have run before. Its tests and its ports are not checked again.
+    pub(crate) async fn commit_stored(
+        &self,
+        text: &str,
+        cause: Cause<'_>,
+        expect: Expect,
+        intent: Intent,
+    ) -> Result<Written, Failure> {
+        let spec = self.validate(text, SpecOrigin::Stored, &intent).await?;
+        self.commit(spec, cause, expect, intent).await
+    }
+
+    /// Makes the candidate of `rollout`, with all edits since its start, the fleet's spec.
+    pub(crate) async fn promote(
+        &self,
+        rollout: &Rollout,
+        intent: Intent,
+    ) -> Result<Written, Failure> {
+        let _lock = self.edit_lock.lock().await;
+        let base = self.fleet.specs.document().ok_or(Failure::NoSpec)?;
+        let stored = self
+            .fleet
+            .rollout()
+            .filter(|(stored, _)| stored.is_of(rollout));
+        let (_, text) = stored.ok_or(Failure::NoRollout)?;
+        let expect = Expect::Revision(base.revision());
+        self.commit_stored(&text, Cause::Replace, expect, intent)
+            .await
+    }
+
+    /// Has the overrides say that the nodes of `rollout` run its candidate, whose files these are, beside the spec `expected`.
+    pub(crate) async fn store_candidate(
+        &self,
+        rollout: &Arc<Rollout>,
+        files: &Texts,
+        expected: Revision,
+    ) -> Result<Option<hafleet_cluster::Written>, Failure> {
+        let author = &rollout.provenance.author;
+        // An edit that is being made would miss it.
+        let _lock = self.edit_lock.lock().await;
+        let rewrite = |stored: &Overrides| -> Result<Option<OverridesUpdate>, Failure> {
+            let newest = self.fleet.specs.document().ok_or(Failure::NoSpec)?;
+            expect_spec(expected, &newest)?;
+            let mut overrides = stored.clone();
+            let is_other = |before: &Arc<Rollout>| before.given != rollout.given;
+            if stored.rollout.as_ref().is_some_and(is_other) {
+                overrides.take_back(format!("{author} replaced it with another spec"), now_ms());
+            }
+            overrides.rollout = Some(Arc::clone(rollout));
+            let comment = match node_names(&rollout.nodes).as_str() {
+                "" => "the sources of another spec are asked".to_owned(),
+                names => format!("another spec for {names}"),
+            };
+            Ok(Some(OverridesUpdate {
+                overrides,
+                comment,
+                files: files.clone(),
+            }))
+        };
+        let overrides = &self.fleet.overrides;
+        overrides.rewrite(Author::named(author), rewrite).await
+    }
+}

@@ -1,0 +1,109 @@
+//! The inputs of the traffic analysis that come from other nodes, and the verdict that their reports add up to.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use hafleet_cluster::Member;
+use hafleet_haproxy::elb;
+use hafleet_kit::occupy;
+use hafleet_model::report::Capability;
+use hafleet_model::spec::LoadedSpec;
+use hafleet_model::{NodeId, Revision};
+use hafleet_query::Wanted;
+use hafleet_rollout::{Assessment, Baseline, Eligible, Scope, combine};
+use hafleet_state::Peer;
+
+use super::Rollouts;
+use super::start::obstacle;
+
+const BASELINE_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Rollouts {
+    /// Returns what changes if `spec` replaces the fleet's spec.
+    pub(crate) fn scope_of(&self, spec: &str) -> Scope {
+        let specs = &self.fleet.specs;
+        match (specs.newest(), specs.read_text(spec)) {
+            (Some(before), Ok(after)) => scope(&before, &after),
+            _ => Scope::global(),
+        }
+    }
+
+    /// Fetches the traffic baselines of `nodes`. A node that does not answer, or whose agent is older, has an empty one.
+    pub(crate) async fn baselines(&self, nodes: &BTreeSet<NodeId>) -> BTreeMap<NodeId, Baseline> {
+        let baselines = nodes.iter().map(|node| self.baseline(node));
+        let baselines = join_all(baselines).await.into_iter();
+        nodes
+            .iter()
+            .cloned()
+            .zip(baselines.map(Option::unwrap_or_default))
+            .collect()
+    }
+
+    async fn baseline(&self, node: &NodeId) -> Option<Baseline> {
+        if *node == self.fleet.node {
+            return Some(self.statistics.baseline());
+        }
+        let wanted = Wanted {
+            baseline: true,
+            ..Wanted::default()
+        };
+        let part = Peer::to(&self.fleet.cluster, node)
+            .ok()?
+            .part(&wanted, BASELINE_TIMEOUT);
+        let part = tokio::time::timeout(BASELINE_TIMEOUT, part)
+            .await
+            .ok()?
+            .ok()?;
+        Some(occupy(|| Baseline::from_json(&part.message.baseline)))
+    }
+
+    /// Returns the load balancers that can be canaries for `spec`, with the traffic that they have for it.
+    pub(crate) async fn eligible(&self, spec: &str) -> Vec<Eligible> {
+        let view = self.fleet.view();
+        let members = view.members.iter().filter(|one| obstacle(one).is_none());
+        let nodes = members.clone().map(|one| one.report.id.clone()).collect();
+        let baselines = self.baselines(&nodes).await;
+        let coverage = self.scope_of(spec).coverage(&baselines);
+        let drained = self.fleet.overrides.holding().nodes;
+        let eligible = members.map(|member| {
+            let (report, id) = (&member.report, &member.report.id);
+            Eligible {
+                node: id.clone(),
+                version: report.data_plane.version.clone().unwrap_or_default(),
+                // A drained node's clients are about to leave.
+                coverage: match drained.contains_key(id) {
+                    true => 0,
+                    false => coverage.get(id).map_or(1, |coverage| coverage + 1),
+                },
+                is_spared: view.leadership.leader.as_ref() == Some(id),
+            }
+        });
+        eligible.collect()
+    }
+
+    /// Returns the verdict of the nodes that received `revision` without a canary.
+    pub(crate) fn assess_revision(
+        &self,
+        revision: Revision,
+        accepted: &BTreeSet<String>,
+    ) -> Assessment {
+        let view = self.fleet.view();
+        let analyses = |member: &&Member| {
+            let report = &member.report;
+            report.capabilities.contains(&Capability::TrafficAnalysis)
+                && !report.is_witness
+                && report.own_configuration.is_none()
+        };
+        let reports = view.live().filter(analyses).map(|member| &member.report);
+        let reports: Vec<_> = reports
+            .map(|one| (&one.id, one.analysis.as_ref()))
+            .collect();
+        combine(revision, &reports, accepted)
+    }
+}
+
+/// Returns what the change from `before` to `after` affects.
+pub fn scope(before: &LoadedSpec, after: &LoadedSpec) -> Scope {
+    occupy(|| Scope::between(&elb::expanded(&before.spec), &elb::expanded(&after.spec)))
+}

@@ -1,0 +1,151 @@
+//! The last wave: the candidate has become the fleet's spec, and no node is left on the old one.
+//!
+//! Each node that has just received it compares its traffic with its own history. The leader restores the previous revision if these
+//! analyses fail, or if an HAProxy rejects the spec or stops.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use hafleet_api::Failure;
+use hafleet_cluster::{Member, View};
+use hafleet_model::report::ApplyState;
+use hafleet_model::rollout::{Conclusion, Rollout, Verdict};
+use hafleet_model::{Digest, NodeId, Revision};
+use hafleet_rollout::{Assessment, Observation, ProcessCheck};
+use tokio::time::Instant;
+
+use super::{RolloutController, poll};
+use crate::rollout::Rollouts;
+use crate::rollout_store::Ending;
+
+/// How long the nodes' analyses may outlast `settle`.
+const GRACE: Duration = Duration::from_secs(35);
+
+/// The state of the last wave on this leader.
+pub(super) struct LastWave {
+    spec: Digest,
+    /// The verdict that led to the promotion, until it is stored.
+    conclusion: Option<Conclusion>,
+    processes: BTreeMap<NodeId, ProcessCheck>,
+    began: Instant,
+    /// The reason for a rollback that has not succeeded yet.
+    failure: Option<String>,
+}
+
+impl LastWave {
+    /// Checks the nodes of `view` whose HAProxy works before it gets the spec of `rollout`.
+    pub(super) fn new(view: &View, rollout: &Rollout, conclusion: Option<Conclusion>) -> Self {
+        let is_healthy = |member: &&Member| {
+            let report = &member.report;
+            let follows = !report.is_witness && report.own_configuration.is_none();
+            let has_failed = matches!(report.apply, ApplyState::Failed { revision, .. }
+                if Some(revision) != rollout.promoted());
+            follows && !has_failed || report.tries.is_some_and(|tries| tries.runs)
+        };
+        let nodes = view.live().filter(is_healthy);
+        Self {
+            spec: rollout.given,
+            conclusion,
+            processes: nodes
+                .map(|one| (one.report.id.clone(), ProcessCheck::default()))
+                .collect(),
+            began: Instant::now(),
+            failure: None,
+        }
+    }
+
+    async fn check_processes(&mut self, rollouts: &Rollouts, revision: Revision) -> Option<String> {
+        let (wanted, nodes) = (poll::process_only(), self.processes.keys());
+        let parts =
+            join_all(nodes.map(|node| rollouts.statistics.query(node, &wanted, poll::TIMEOUT)))
+                .await;
+        let view = rollouts.fleet.view();
+        let now = self.began.elapsed();
+        let mut nodes = self.processes.iter_mut().zip(parts);
+        nodes.find_map(|((node, process), part)| {
+            let observation = match view.member(node).map(|member| &member.report.apply) {
+                Some(ApplyState::Failed {
+                    revision: failed,
+                    error,
+                    ..
+                }) if *failed == revision => Observation::Rejected(error.clone()),
+                _ => poll::observation(part, None, true),
+            };
+            let failure = process.observe(now, node, &observation);
+            // A lost machine, or an HAProxy that was already down, is no reason to change the whole fleet again.
+            failure.filter(|_| match observation {
+                Observation::HaproxyDown(_) => process.has_answered(),
+                _ => observation != Observation::Unreachable,
+            })
+        })
+    }
+}
+
+impl RolloutController {
+    /// Checks the last wave once, if there is one.
+    pub(super) async fn watch_last_wave(&mut self) -> Result<(), Failure> {
+        let (rollouts, author) = (&self.rollouts, self.author());
+        let promoted = rollouts.fleet.promoted();
+        let Some((rollout, revision)) = promoted.and_then(|one| one.promoted().map(|at| (one, at)))
+        else {
+            self.last_wave = None;
+            return Ok(());
+        };
+        self.last_wave.take_if(|wave| wave.spec != rollout.given);
+        let new = || LastWave::new(&self.view.borrow(), &rollout, None);
+        let wave = self.last_wave.get_or_insert_with(new);
+        self.due = Some(Instant::now() + poll::INTERVAL);
+        let stored = rollouts.fleet.overrides.holding().rollout;
+        if stored.is_some_and(|stored| stored.promoted().is_none()) {
+            let is_meant = |stored: &Rollout| match stored.is_of(&rollout) {
+                true => Ok(()),
+                false => Err(Failure::NoRollout),
+            };
+            let change = |stored: &mut Rollout| {
+                if let Some(plan) = &mut stored.plan {
+                    (plan.promoted, plan.paused) = (Some(revision), None);
+                    plan.conclusion.clone_from(&wave.conclusion);
+                }
+            };
+            let comment = "the last wave of a rollout";
+            return rollouts
+                .store
+                .change_rollout(&author, comment, is_meant, change)
+                .await
+                .map(drop);
+        }
+        let Some(plan) = &rollout.plan else {
+            return Ok(());
+        };
+        let failure = wave.check_processes(&self.rollouts, revision).await;
+        let (elapsed, settle) = (wave.began.elapsed(), plan.rules.settle.duration());
+        let conclusion = match rollouts.assess_revision(revision, &plan.accept) {
+            Assessment::Done(conclusion) => Some(conclusion),
+            Assessment::Pending(reason) => {
+                (elapsed >= settle + GRACE).then(|| Conclusion::inconclusive(reason))
+            }
+        };
+        let failed = conclusion
+            .as_ref()
+            .filter(|one| one.verdict == Verdict::Failed);
+        let failure = failure.or_else(|| failed.map(|one| one.reason.clone()));
+        wave.failure = wave.failure.take().or(failure);
+        let ending = match (&wave.failure, conclusion) {
+            (Some(reason), _) => {
+                rollouts.revert(&rollout, &author, reason).await?;
+                Ending::Failed(reason.clone())
+            }
+            (None, Some(conclusion)) if elapsed >= settle || rollout.skipped_canary() => {
+                Ending::Completed(conclusion)
+            }
+            (None, _) => return Ok(()),
+        };
+        rollouts
+            .store
+            .record_ending(&rollout, &author, &ending)
+            .await?;
+        self.last_wave = None;
+        Ok(())
+    }
+}

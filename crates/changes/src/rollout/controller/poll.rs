@@ -1,0 +1,154 @@
+//! Polls the canaries, and the nodes on the old spec that they are compared with.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use hafleet_cluster::{Member, View};
+use hafleet_model::NodeId;
+use hafleet_model::overrides::NodeDrain;
+use hafleet_model::rollout::Rollout;
+use hafleet_query::statistics::Columns;
+use hafleet_query::{Part, Selection, Statistics, Wanted};
+use hafleet_rollout::{Observation, Sample};
+use hafleet_state::NoPart;
+
+use crate::rollout::Rollouts;
+
+/// The most canaries, and the most peers, that are polled.
+const MAX_NODES: usize = 10;
+pub(super) const TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const INTERVAL: Duration = Duration::from_secs(1);
+/// Writing its statistics delays HAProxy's requests, so the interval doubles with more rows than this.
+const MANY_ROWS: usize = 1_000;
+
+/// The nodes that are polled during one wave.
+pub(super) struct Poll {
+    pub(super) canaries: BTreeSet<NodeId>,
+    peers: BTreeSet<NodeId>,
+    pub(super) interval: Duration,
+    /// Whether all canaries ran the new spec at the last poll.
+    all_ran: bool,
+}
+
+impl Poll {
+    /// Selects among `canaries`, best first, and among the other nodes. Peers in the canaries' zones are preferred if there are two.
+    pub(super) fn new(
+        view: &View,
+        canaries: &[NodeId],
+        drained: &BTreeMap<NodeId, NodeDrain>,
+    ) -> Self {
+        let members = canaries.iter().filter_map(|id| view.member(id));
+        let zones: BTreeSet<_> = members.map(|member| &member.report.zone).collect();
+        let peers = view.live().filter(|member| {
+            let report = &member.report;
+            let is_excluded = canaries.contains(&report.id) || drained.contains_key(&report.id);
+            report.own_configuration.is_none() && !report.is_witness && !is_excluded
+        });
+        let peers: Vec<_> = peers.map(|member| &member.report).collect();
+        let near: Vec<_> = peers
+            .iter()
+            .copied()
+            .filter(|one| zones.contains(&one.zone))
+            .collect();
+        let peers = if near.len() >= 2 { near } else { peers };
+        Self {
+            canaries: canaries.iter().take(MAX_NODES).cloned().collect(),
+            peers: peers
+                .iter()
+                .take(MAX_NODES)
+                .map(|one| one.id.clone())
+                .collect(),
+            interval: INTERVAL,
+            all_ran: false,
+        }
+    }
+
+    /// Returns whether the last canary has begun to run `rollout` since the previous poll.
+    pub(super) fn has_started(&self, view: &View, rollout: &Rollout) -> bool {
+        !self.all_ran && self.all_run(view, rollout)
+    }
+
+    fn all_run(&self, view: &View, rollout: &Rollout) -> bool {
+        (self.canaries.iter()).all(|node| runs_candidate(view.member(node), rollout))
+    }
+
+    pub(super) async fn run(
+        &mut self,
+        rollouts: &Rollouts,
+        rollout: &Rollout,
+    ) -> BTreeMap<NodeId, Observation> {
+        let wanted = Wanted {
+            table: Some(Selection {
+                kinds: Sample::KINDS.into(),
+                columns: Columns::Some(Sample::columns().map(str::to_owned).collect()),
+                proxies: None,
+            }),
+            ..process_only()
+        };
+        // A node that switches during the poll may have answered with the counters of the old spec.
+        let view = rollouts.fleet.view();
+        let nodes = || self.canaries.iter().chain(&self.peers);
+        let parts =
+            join_all(nodes().map(|node| rollouts.statistics.query(node, &wanted, TIMEOUT))).await;
+        let tables = parts
+            .iter()
+            .flatten()
+            .filter_map(|part| part.table.as_ref());
+        let has_many_rows = tables.map(Statistics::len).any(|rows| rows > MANY_ROWS);
+        let observations = nodes().zip(parts).map(|(node, part)| {
+            let member = view.member(node);
+            let observation = match rejection(member, rollout) {
+                Some(error) => Observation::Rejected(error),
+                None => observation(part, member, runs_candidate(member, rollout)),
+            };
+            (node.clone(), observation)
+        });
+        let observations = observations.collect();
+        self.all_ran = self.all_run(&view, rollout);
+        self.interval = INTERVAL * (1 + u32::from(has_many_rows));
+        observations
+    }
+}
+
+/// Asks only for the ID of HAProxy's process.
+pub(super) fn process_only() -> Wanted {
+    Wanted {
+        info: Columns::Some(["Pid".to_owned()].into()),
+        ..Wanted::default()
+    }
+}
+
+pub(super) fn observation(
+    part: Result<Part, NoPart>,
+    member: Option<&Member>,
+    is_candidate: bool,
+) -> Observation {
+    match part {
+        Ok(part) => {
+            let process = part.info.number("Pid").unwrap_or_default();
+            let sample = part.table.map(|table| Sample::parse(&table, process));
+            let degraded = member.map(|member| member.report.backends.worst.clone());
+            Observation::Running {
+                is_candidate,
+                sample: sample.unwrap_or_default(),
+                degraded: degraded.unwrap_or_default(),
+            }
+        }
+        Err(error) if error.is_answer => Observation::HaproxyDown(error.words),
+        Err(_) => Observation::Unreachable,
+    }
+}
+
+fn runs_candidate(member: Option<&Member>, rollout: &Rollout) -> bool {
+    let tries = member.and_then(|member| member.report.tries);
+    tries.is_some_and(|tries| tries.runs && rollout.makes(tries.spec))
+}
+
+/// Returns the error with which the node's HAProxy rejects the candidate.
+fn rejection(member: Option<&Member>, rollout: &Rollout) -> Option<String> {
+    let report = &member?.report;
+    let tries = report.tries.filter(|tries| rollout.makes(tries.spec))?;
+    let own = report.own_configuration.as_ref()?;
+    own.error.clone().filter(|_| !tries.runs)
+}

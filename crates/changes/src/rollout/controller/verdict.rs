@@ -1,0 +1,172 @@
+//! Advances a rollout from one wave to the next.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use hafleet_api::Failure;
+use hafleet_api::call::Intent;
+use hafleet_model::rollout::{Conclusion, Plan, Rollout, Verdict};
+use hafleet_model::spec::{RolloutRules, Then};
+use hafleet_rollout::{Assessment, Rules};
+use hafleet_state::now_ms;
+use tokio::time::Instant;
+
+use super::last_wave::LastWave;
+use super::{Blame, RolloutController, Wave, is_same};
+use crate::rollout::waves::Advance;
+
+/// How long a canary that was started by hand is analysed at least.
+const MANUAL_SETTLE: Duration = Duration::from_secs(60);
+
+/// Returns the parameters with which `rollout` is analysed.
+pub(super) fn rules(rollout: &Rollout) -> Rules {
+    let manual = Plan::new(RolloutRules::default());
+    let plan = rollout.plan.as_ref().unwrap_or(&manual);
+    let settle = match rollout.plan {
+        Some(_) => plan.rules.settle.duration(),
+        None => MANUAL_SETTLE,
+    };
+    Rules {
+        settle,
+        // If the fleet already has a critical problem, this change may be the fix, so it does not wait for more traffic.
+        patience: match plan.known.is_empty() {
+            true => plan.rules.patience.duration().max(settle),
+            false => settle,
+        },
+        stop_at: plan.rules.stop_at,
+        accepted: plan.accept.clone(),
+    }
+}
+
+impl RolloutController {
+    /// Extends `rollout` so that this leader can analyse its wave from the beginning.
+    pub(super) async fn extend(&self, rollout: &Arc<Rollout>) -> Result<(), Failure> {
+        if rollout.paused().is_some() || !rollout.is_short(now_ms()) {
+            return Ok(());
+        }
+        self.change(rollout, "another leader analyses the rollout", |_| ())
+            .await
+    }
+
+    /// Advances or pauses `rollout` once its wave has a verdict.
+    pub(super) async fn conclude(&mut self, rollout: &Arc<Rollout>) -> Result<(), Failure> {
+        let (Some(plan), Some(trial)) = (&rollout.plan, &mut self.trial) else {
+            return Ok(());
+        };
+        let progress = trial.progress();
+        trial.waits.clear();
+        if plan.paused.is_some() || progress.suspension.is_some() {
+            return Ok(());
+        }
+        let conclusion = match progress.assessment {
+            Assessment::Done(conclusion) => conclusion,
+            Assessment::Pending(reason) => {
+                trial.waits = reason;
+                return Ok(());
+            }
+        };
+        let critical = self.rollouts.problems.critical();
+        let critical: Vec<_> = critical.difference(&plan.known).cloned().collect();
+        // A stored conclusion means that the wave has paused for it once, and an admin has resumed it.
+        let needs_approval = conclusion.verdict != Verdict::Passed
+            && plan.rules.then == Then::Pause
+            && plan.conclusion.is_none();
+        let (reason, conclusion) = if !critical.is_empty() {
+            let reason = format!("there are new critical problems: {}", critical.join(", "));
+            if progress.elapsed < rules(rollout).patience {
+                trial.waits = reason;
+                return Ok(());
+            }
+            (reason, plan.conclusion.clone())
+        } else if needs_approval {
+            (
+                format!("inconclusive: {}", conclusion.reason),
+                Some(conclusion),
+            )
+        } else {
+            let reason = format!("in wave {}, {}", plan.wave + 1, conclusion.reason);
+            return self
+                .advance(
+                    rollout,
+                    Some(Conclusion {
+                        reason,
+                        ..conclusion
+                    }),
+                )
+                .await;
+        };
+        let pause = |rollout: &mut Rollout| {
+            if let Some(plan) = &mut rollout.plan {
+                (plan.paused, plan.conclusion) = (Some(reason.clone()), conclusion.clone());
+            }
+        };
+        self.change(rollout, &reason, pause).await
+    }
+
+    /// Begins the next wave, after one that ended with `conclusion`.
+    pub(super) async fn advance(
+        &mut self,
+        rollout: &Arc<Rollout>,
+        conclusion: Option<Conclusion>,
+    ) -> Result<(), Failure> {
+        self.last_wave = Some(LastWave::new(&self.view.borrow(), rollout, conclusion));
+        let provenance = &rollout.provenance;
+        let intent = Intent::new(provenance.author.clone(), provenance.comment.clone(), false);
+        let advanced = self
+            .rollouts
+            .advance(rollout, Advance::NextWave, intent)
+            .await;
+        if let Err(Failure::InvalidSpec(findings)) = &advanced {
+            let reason = format!("it is no longer valid: {findings}");
+            return self.roll_back(rollout, &reason, Blame::Candidate).await;
+        }
+        advanced?;
+        self.due = Some(Instant::now());
+        Ok(())
+    }
+
+    pub(super) fn author(&self) -> String {
+        format!("{} (trial)", self.rollouts.fleet.node)
+    }
+
+    async fn change(
+        &self,
+        rollout: &Arc<Rollout>,
+        comment: &str,
+        change: impl Fn(&mut Rollout),
+    ) -> Result<(), Failure> {
+        let is_meant = |stored: &Rollout| match is_same(stored, rollout) {
+            true => Ok(()),
+            false => Err(Failure::NoRollout),
+        };
+        let (rollouts, author) = (&self.rollouts, self.author());
+        rollouts
+            .store
+            .change_rollout(&author, comment, is_meant, change)
+            .await
+            .map(drop)
+    }
+}
+
+impl Wave {
+    /// Returns the time until the next wave can begin, if that is known.
+    fn remaining(&self) -> Option<Duration> {
+        let plan = self.rollout.plan.as_ref();
+        plan.filter(|plan| plan.paused.is_none())?;
+        self.progress().remaining
+    }
+
+    /// Returns when the next wave can begin, in milliseconds since 1970.
+    pub(super) fn next_ms(&self) -> Option<i64> {
+        let remaining = i64::try_from(self.remaining()?.as_millis()).ok()?;
+        Some(now_ms().saturating_add(remaining))
+    }
+
+    /// Returns the time until the next poll. One poll falls on the end of `settle`.
+    pub(super) fn interval(&self) -> Duration {
+        let remaining = self.remaining().filter(|remaining| !remaining.is_zero());
+        remaining.map_or(self.poll.interval, |remaining| {
+            remaining.min(self.poll.interval)
+        })
+    }
+}

@@ -1,0 +1,62 @@
+//! Rollouts: [`start`] begins a canary, [`waves`] advances, pauses and aborts it, and the leader's [`controller`] decides when.
+
+pub(crate) mod analysis;
+pub mod controller;
+mod history;
+pub(crate) mod outcomes;
+pub(crate) mod start;
+pub(crate) mod status;
+pub(crate) mod waves;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use hafleet_model::NodeId;
+use hafleet_query::{Part, Wanted};
+use hafleet_rollout::Baseline;
+use hafleet_state::{Fleet, NoPart};
+use tokio::sync::watch;
+
+use crate::commit::SpecWriter;
+use crate::rollout_store::RolloutStore;
+use crate::validate::Validator;
+use outcomes::Outcomes;
+use status::RolloutStatus;
+
+/// The statistics of the fleet's HAProxy processes.
+#[async_trait]
+pub trait NodeStatistics: Send + Sync {
+    /// Queries the HAProxy of `node`.
+    async fn query(
+        &self,
+        node: &NodeId,
+        wanted: &Wanted,
+        timeout: Duration,
+    ) -> Result<Part, NoPart>;
+
+    /// Returns the recent traffic of this node.
+    fn baseline(&self) -> Baseline;
+}
+
+/// The health of the fleet.
+pub trait CriticalProblems: Send + Sync {
+    /// Returns the ID and the subject of each critical problem.
+    fn critical(&self) -> BTreeSet<String>;
+}
+
+/// The transitions of rollouts, shared by RPC handlers and the leader's controller.
+#[derive(Clone)]
+pub struct Rollouts {
+    pub(crate) fleet: Fleet,
+    pub(crate) validator: Validator,
+    pub(crate) writer: Arc<SpecWriter>,
+    pub(crate) store: RolloutStore,
+    pub(crate) statistics: Arc<dyn NodeStatistics>,
+    pub(crate) problems: Arc<dyn CriticalProblems>,
+    /// The wave that this node analyses as the leader.
+    pub(crate) status: watch::Sender<Option<RolloutStatus>>,
+    /// The number of rollouts that have ended while this node led.
+    pub outcomes: Outcomes,
+}

@@ -1,0 +1,331 @@
+//! Writes of the rollout record, which is a field of the overrides document.
+//!
+//! Commits of the spec and the rollout's own transitions both use these, so they never write the spec.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hafleet_api::Failure;
+use hafleet_api::call::Intent;
+use hafleet_cluster::{WriteError, Written};
+use hafleet_model::overrides::Provenance;
+use hafleet_model::rollout::{Conclusion, Plan, Promotion, Rollout, TakenBack, Verdict};
+use hafleet_model::spec::Finding;
+use hafleet_model::{Digest, Document, NodeId, Overrides, Revision, Stamp, Texts};
+use hafleet_state::{Author, Fleet, OverridesUpdate, now_ms, unwritten};
+
+/// Why the last wave is over.
+#[derive(Debug, Clone)]
+pub(crate) enum Ending {
+    /// The spec stays, with this verdict of the last wave.
+    Completed(Conclusion),
+    Failed(String),
+    Aborted(String),
+    Replaced(String),
+}
+
+impl Ending {
+    /// Returns the ending of a rollout whose spec stays, although a change by `author` has cut its analysis short.
+    pub(crate) fn cut_short(author: &str) -> Self {
+        let reason = format!("a change by {author} ended the analysis of the last wave");
+        Self::Completed(Conclusion::inconclusive(reason))
+    }
+}
+
+/// Updates the rollout record.
+#[derive(Clone)]
+pub(crate) struct RolloutStore {
+    pub(crate) fleet: Fleet,
+}
+
+impl RolloutStore {
+    /// Changes the overrides, unless they have no rollout any more that `is_meant`.
+    pub(crate) async fn change_overrides(
+        &self,
+        is_meant: impl Fn(&Rollout) -> bool,
+        author: &str,
+        comment: &str,
+        files: &Texts,
+        change: impl Fn(&mut Overrides),
+    ) -> Result<(), Failure> {
+        let rewrite = |stored: &Overrides| -> Result<Option<OverridesUpdate>, Failure> {
+            if !stored.rollout.as_deref().is_some_and(&is_meant) {
+                return Ok(None);
+            }
+            let mut overrides = stored.clone();
+            change(&mut overrides);
+            Ok(Some(OverridesUpdate {
+                overrides,
+                comment: comment.to_owned(),
+                files: files.clone(),
+            }))
+        };
+        let overrides = &self.fleet.overrides;
+        overrides
+            .rewrite(Author::named(author), rewrite)
+            .await
+            .map(drop)
+    }
+
+    /// Does `change` to the rollout that is stored, if `is_meant` takes it for the right one, and has it hold for as long as its plan says.
+    pub(crate) async fn change_rollout(
+        &self,
+        author: &str,
+        comment: &str,
+        is_meant: impl Fn(&Rollout) -> Result<(), Failure>,
+        change: impl Fn(&mut Rollout),
+    ) -> Result<Written, Failure> {
+        let rewrite = |stored: &Overrides| -> Result<Option<OverridesUpdate>, Failure> {
+            let rollout = stored.rollout.as_deref().ok_or(Failure::NoRollout)?;
+            is_meant(rollout)?;
+            let mut rollout = rollout.clone();
+            change(&mut rollout);
+            rollout.renew(now_ms());
+            let files = self.fleet.overrides.document();
+            Ok(Some(OverridesUpdate {
+                overrides: Overrides {
+                    rollout: Some(Arc::new(rollout)),
+                    ..stored.clone()
+                },
+                comment: comment.to_owned(),
+                files: files
+                    .map(|stored| stored.texts().clone())
+                    .unwrap_or_default(),
+            }))
+        };
+        let written = self.fleet.overrides.rewrite(Author::named(author), rewrite);
+        written.await?.ok_or(Failure::NoRollout)
+    }
+
+    /// Aborts `rollout` because `author` has asked for the fleet's current spec. Returns a warning for the author.
+    pub(crate) async fn abort_for_current_spec(
+        &self,
+        rollout: &Rollout,
+        author: &str,
+    ) -> Result<Finding, Failure> {
+        let reason = format!("{author} applied the fleet's spec again");
+        let is_it = |stored: &Rollout| stored.is_of(rollout);
+        let take_back = |overrides: &mut Overrides| overrides.take_back(reason.clone(), now_ms());
+        self.change_overrides(is_it, author, &reason, &Texts::default(), take_back)
+            .await?;
+        Ok(Finding::new("", ended(rollout)))
+    }
+
+    /// Before `spec` is written: takes back a candidate that nodes would run again beside it. Says whose trial `spec` ends.
+    pub(crate) async fn make_way(
+        &self,
+        spec: &str,
+        writer: Author<'_>,
+    ) -> Result<Option<Finding>, Failure> {
+        let (author, force) = (writer.name, writer.force);
+        let current = self.fleet.specs.document();
+        if current
+            .as_ref()
+            .is_some_and(|current| current.body() == spec)
+        {
+            return Ok(None);
+        }
+        let current = current.map(|current| current.stamp().digest);
+        let stored = self.fleet.overrides.newest().value;
+        let Some(rollout) = stored.rollout.as_ref() else {
+            let overrides = self.fleet.overrides.document();
+            if let Some(overrides) = overrides.filter(|_| !force) {
+                // Nodes that lack the end of a trial would begin it anew beside an earlier spec.
+                let confirmed = self
+                    .fleet
+                    .cluster
+                    .confirm(&overrides, author, Duration::ZERO);
+                let holding = confirmed.await.holding;
+                self.require_commit(holding.is_committed, holding.nodes.len())?;
+            }
+            return Ok(None);
+        };
+        let digest = Digest::of(spec.as_bytes());
+        if rollout.change_of(digest).is_some() {
+            let rewrite = |stored: &Overrides| -> Result<Option<OverridesUpdate>, Failure> {
+                let mut overrides = stored.clone();
+                overrides.take_back(format!("{author} wrote another spec"), now_ms());
+                Ok(Some(OverridesUpdate::new(
+                    overrides,
+                    "what was tried beside an earlier spec is over".to_owned(),
+                )))
+            };
+            let written = self.fleet.overrides.rewrite(writer, rewrite).await?;
+            if let Some(written) = written.filter(|_| !force) {
+                self.require_commit(written.committed, written.stored_by.len())?;
+            }
+            return Ok(None);
+        }
+        let holding = self.fleet.overrides.holding();
+        Ok(current.and_then(|current| {
+            let rollout = holding.rollout_beside(current)?;
+            let is_promoted = rollout.change_of(current)?.makes == digest;
+            (!is_promoted).then(|| Finding::new("", ended(rollout)))
+        }))
+    }
+
+    /// Rejects a spec write while no quorum has stored the end of the last canary, which the spec could revive (invariant I16).
+    fn require_commit(&self, is_committed: bool, stored_by: usize) -> Result<(), Failure> {
+        let view = self.fleet.view();
+        // Without leadership or a quorum, the spec write itself fails with a more precise error.
+        if is_committed || !view.leadership.is_leader() || !view.has_majority() {
+            return Ok(());
+        }
+        Err(unwritten(WriteError::NoMajority {
+            live: stored_by,
+            known: view.known_count(),
+            missing: view.absent(now_ms()),
+        }))
+    }
+
+    /// Records the `ending` of the promoted `rollout` for the commands that wait for it.
+    pub(crate) async fn record_ending(
+        &self,
+        rollout: &Rollout,
+        author: &str,
+        ending: &Ending,
+    ) -> Result<Option<Written>, Failure> {
+        let revision = rollout.promoted().ok_or(Failure::NoRollout)?;
+        let rewrite = |stored: &Overrides| -> Result<Option<OverridesUpdate>, Failure> {
+            let mut overrides = stored.clone();
+            if (stored.rollout.as_ref()).is_some_and(|stored| stored.is_of(rollout)) {
+                overrides.drop_rollout();
+            }
+            let comment = match ending {
+                Ending::Completed(last) => {
+                    overrides.promotion = Some(Promotion {
+                        spec: rollout.given,
+                        revision,
+                        at_ms: now_ms(),
+                        conclusion: self.overall(rollout, last),
+                    });
+                    format!("the rollout of {revision} is complete")
+                }
+                Ending::Failed(reason) | Ending::Aborted(reason) | Ending::Replaced(reason) => {
+                    overrides.tried = Some(TakenBack {
+                        spec: rollout.given,
+                        nodes: rollout.nodes.clone(),
+                        at_ms: now_ms(),
+                        reason: reason.clone(),
+                        does_harm: matches!(ending, Ending::Failed(_)),
+                        is_aborted: matches!(ending, Ending::Aborted(_)),
+                        provenance: rollout.provenance.clone(),
+                    });
+                    reason.clone()
+                }
+            };
+            // A rollout that has begun meanwhile keeps its files.
+            let current = self.fleet.overrides.document();
+            let files = current.filter(|_| overrides.rollout.is_some());
+            Ok(Some(OverridesUpdate {
+                overrides,
+                comment,
+                files: files.map(|one| one.texts().clone()).unwrap_or_default(),
+            }))
+        };
+        self.fleet
+            .overrides
+            .rewrite(Author::named(author), rewrite)
+            .await
+    }
+
+    /// Records that a write by `author` has ended the last wave of `rollout`.
+    pub(crate) async fn interrupt_last_wave(
+        &self,
+        rollout: &Rollout,
+        author: &str,
+        ending: &Ending,
+    ) {
+        if let Err(failure) = self.record_ending(rollout, author, ending).await {
+            tracing::warn!(%failure, "failed to record the end of a rollout");
+        }
+    }
+
+    /// Records the revision `stamp`, which was committed without a canary, as a last wave. The leader then analyses it under `plan`.
+    pub(crate) async fn guard(
+        &self,
+        plan: Plan,
+        stamp: Stamp,
+        intent: Intent,
+    ) -> Result<(), Failure> {
+        let mut rollout = Rollout {
+            changes: Vec::new(),
+            given: stamp.digest,
+            nodes: BTreeSet::new(),
+            plan: Some(Plan {
+                promoted: Some(stamp.revision),
+                ..plan
+            }),
+            provenance: Provenance {
+                author: intent.author,
+                comment: intent.comment,
+                since_ms: now_ms(),
+                until_ms: None,
+            },
+        };
+        rollout.renew(now_ms());
+        let rollout = Arc::new(rollout);
+        let rewrite = |stored: &Overrides| -> Result<Option<OverridesUpdate>, Failure> {
+            let mut overrides = stored.clone();
+            let author = &rollout.provenance.author;
+            overrides.take_back(format!("{author} applied another spec"), now_ms());
+            overrides.rollout = Some(Arc::clone(&rollout));
+            Ok(Some(OverridesUpdate::new(
+                overrides,
+                "analysing a change without a canary".to_owned(),
+            )))
+        };
+        let author = &rollout.provenance.author;
+        let written = self.fleet.overrides.rewrite(Author::named(author), rewrite);
+        written.await.map(drop)
+    }
+
+    /// Returns the verdict of a whole rollout. Idle nodes in the last wave take nothing away from the canary's evidence, but alarms do.
+    fn overall(&self, rollout: &Rollout, last: &Conclusion) -> Conclusion {
+        let Some(plan) = rollout
+            .plan
+            .as_ref()
+            .filter(|_| last.verdict != Verdict::Passed)
+        else {
+            return last.clone();
+        };
+        let view = self.fleet.view();
+        let reports = view
+            .live()
+            .filter_map(|member| member.report.analysis.as_ref());
+        let reports = reports.filter(|report| Some(report.revision) == plan.promoted);
+        let mut alarms = reports.flat_map(|report| &report.alarms);
+        let has_alarm =
+            alarms.any(|alarm| !alarm.names.iter().any(|name| plan.accept.contains(name)));
+        plan.conclusion
+            .as_ref()
+            .filter(|_| !has_alarm)
+            .unwrap_or(last)
+            .clone()
+    }
+}
+
+/// Refuses a `newest` spec that is not the one that is `expected`.
+pub(crate) fn expect_spec(expected: Revision, newest: &Document) -> Result<(), Failure> {
+    let current = newest.revision();
+    match current == expected {
+        true => Ok(()),
+        false => Err(Failure::Conflict {
+            expected,
+            current: Some(current),
+        }),
+    }
+}
+
+/// That something else takes the place of what `rollout` has nodes run.
+pub(crate) fn ended(rollout: &Rollout) -> String {
+    let names = node_names(&rollout.nodes);
+    let author = &rollout.provenance.author;
+    format!("this ends the canary of {author} on {names}")
+}
+
+pub(crate) fn node_names(nodes: &BTreeSet<NodeId>) -> String {
+    let names = nodes.iter().map(ToString::to_string);
+    names.collect::<Vec<_>>().join(", ")
+}

@@ -1,0 +1,199 @@
+//! The RPC handlers that start, show, promote, pause and abort rollouts.
+
+use std::time::Duration;
+
+use hafleet_api::call::{Answer, Intent, optional, received};
+use hafleet_api::convert::timestamp;
+use hafleet_api::overrides::lasting;
+use hafleet_api::{Failure, v1};
+use hafleet_dataplane::SpecOrigin;
+use hafleet_kit::occupy;
+use hafleet_model::overrides::Provenance;
+use hafleet_model::rollout::Rollout;
+use hafleet_state::{Author, now_ms};
+use tonic::{Request, Response};
+
+use crate::rollout::Rollouts;
+use crate::rollout::start::NewRollout;
+use crate::rollout::status::{analysis_message, comparison, rollout_message, taken_back_message};
+use crate::rollout::waves::{Advance, expect_digest};
+use crate::rollout_store::node_names;
+
+/// When nodes run the fleet's spec again if nobody says more.
+const LASTING: Duration = Duration::from_secs(3_600);
+
+/// Handles `StartRollout`.
+pub async fn start(
+    rollouts: &Rollouts,
+    request: Request<v1::StartRolloutRequest>,
+) -> Answer<v1::StartRolloutResponse> {
+    let (note, author, request) = received(request)?;
+    rollouts.fleet.expect_leader()?;
+    rollouts.expect_no_waves()?;
+    let lasting = lasting(request.lasting)?.unwrap_or(LASTING);
+    let whole = rollouts
+        .validator
+        .files
+        .proposal(&request.spec, request.files, None)
+        .await?;
+    let nodes = rollouts.canaries(&request.node_ids, &whole.text).await?;
+    note.about(node_names(&nodes));
+    let expected = optional("expected_revision", &request.expected_revision)?;
+    let since_ms = now_ms();
+    let lasting = i64::try_from(lasting.as_millis()).unwrap_or(i64::MAX);
+    let trial = NewRollout {
+        nodes,
+        plan: None,
+        provenance: Provenance {
+            author,
+            comment: request.comment,
+            since_ms,
+            until_ms: Some(since_ms.saturating_add(lasting)),
+        },
+    };
+    let origin = SpecOrigin::to_apply(request.without_tests);
+    let (rollout, written, warnings) = rollouts.begin(&whole.text, origin, expected, trial).await?;
+    note.made(written.map(|written| written.header.stamp.revision));
+    Ok(Response::new(v1::StartRolloutResponse {
+        rollout: Some(rollout_message(&rollouts.fleet.view(), &rollout)),
+        warnings: warnings.into_iter().map(Into::into).collect(),
+    }))
+}
+
+/// Handles `GetRollout`.
+pub async fn get(
+    rollouts: &Rollouts,
+    request: Request<v1::GetRolloutRequest>,
+) -> Answer<v1::GetRolloutResponse> {
+    let request = request.into_inner();
+    // Read first: if the rollout ends in between, the answer has both the rollout and its record, rather than neither.
+    let (current, promoted) = (rollouts.fleet.rollout(), rollouts.fleet.promoted());
+    let stored = rollouts.fleet.overrides.newest();
+    let assess = |revision, accept| analysis_message(rollouts.assess_revision(revision, &accept));
+    let requested = optional("revision", &request.revision)?;
+    let mut response = v1::GetRolloutResponse {
+        taken_back: stored.value.tried.clone().map(taken_back_message),
+        promotion: stored.value.promotion.clone().map(Into::into),
+        analysis: requested.map(|revision| assess(revision, request.accept.into_iter().collect())),
+        ..v1::GetRolloutResponse::default()
+    };
+    let Some((rollout, text)) = current else {
+        let view = rollouts.fleet.view();
+        response.rollout = promoted.map(|rollout| rollout_message(&view, &rollout));
+        return Ok(Response::new(response));
+    };
+    let status = rollouts.status.borrow().clone();
+    let status = status.filter(|status| status.spec == rollout.given);
+    let mut rollout = Rollout::clone(&rollout);
+    if let Some(status) = &status {
+        // For a second look no node is named.
+        rollout.nodes.clone_from(&status.nodes);
+    }
+    let diff = match request.brief {
+        true => String::new(),
+        false => {
+            let base = rollouts.fleet.revision(None)?;
+            let name = base.revision().to_string();
+            occupy(|| {
+                rollouts
+                    .validator
+                    .files
+                    .difference((&name, base.body()), ("this spec", &text))
+            })
+        }
+    };
+    let mut rollout = rollout_message(&rollouts.fleet.view(), &rollout);
+    if let Some(status) = &status {
+        rollout.next = status.next_ms.map(timestamp);
+        if !rollout.paused {
+            rollout.waits.clone_from(&status.waits);
+        }
+        let wave = || analysis_message(status.progress.assessment.clone());
+        response.analysis.get_or_insert_with(wave);
+    }
+    Ok(Response::new(v1::GetRolloutResponse {
+        rollout: Some(rollout),
+        diff,
+        comparison: status.map(comparison),
+        ..response
+    }))
+}
+
+/// Handles `PromoteRollout`.
+pub async fn promote(
+    rollouts: &Rollouts,
+    request: Request<v1::PromoteRolloutRequest>,
+) -> Answer<v1::WriteSpecResponse> {
+    let (note, author, request) = received(request)?;
+    rollouts.fleet.expect_leader()?;
+    let base = rollouts.fleet.specs.document().ok_or(Failure::NoSpec)?;
+    let (rollout, _) = rollouts.fleet.rollout().ok_or(Failure::NoRollout)?;
+    expect_digest(&rollout, &request.expected_digest)?;
+    let names = node_names(&rollout.nodes);
+    note.about(names.as_str());
+    let comment = [request.comment, rollout.provenance.comment.clone()];
+    let comment = comment.into_iter().find(|words| !words.is_empty());
+    let comment = comment.unwrap_or_else(|| format!("{names} has tried it"));
+    let intent = Intent::new(author, comment, false);
+    let to = match request.all {
+        true => Advance::AllNodes,
+        false => Advance::NextWave,
+    };
+    if let Some(written) = rollouts.advance(&rollout, to, intent).await? {
+        return Ok(written.answer(&note));
+    }
+    let rollout = rollouts.fleet.rollout().ok_or(Failure::NoRollout)?.0;
+    Ok(Response::new(
+        rollouts.apply_response(&base, &rollout, None),
+    ))
+}
+
+/// Handles `PauseRollout`.
+pub async fn pause(
+    rollouts: &Rollouts,
+    request: Request<v1::PauseRolloutRequest>,
+) -> Answer<v1::WriteOverrideResponse> {
+    let (note, author, request) = received(request)?;
+    let reason = match request.comment.as_str() {
+        "" => format!("{author} paused it"),
+        words => format!("{author} paused it: {words}"),
+    };
+    let expected = &request.expected_digest;
+    let written = rollouts.set_paused(&author, &reason, expected, Some(&reason), &note);
+    Ok(written.await?.answer(&note))
+}
+
+/// Handles `ResumeRollout`.
+pub async fn resume(
+    rollouts: &Rollouts,
+    request: Request<v1::ResumeRolloutRequest>,
+) -> Answer<v1::WriteOverrideResponse> {
+    let (note, author, request) = received(request)?;
+    let comment = match request.comment.as_str() {
+        "" => "a rollout goes on",
+        words => words,
+    };
+    let expected = &request.expected_digest;
+    let written = rollouts.set_paused(&author, comment, expected, None, &note);
+    Ok(written.await?.answer(&note))
+}
+
+/// Handles `AbortRollout`.
+pub async fn abort(
+    rollouts: &Rollouts,
+    request: Request<v1::AbortRolloutRequest>,
+) -> Answer<v1::WriteOverrideResponse> {
+    let (note, author, request) = received(request)?;
+    rollouts.fleet.expect_leader()?;
+    let reason = match request.comment.as_str() {
+        "" => format!("{author} aborted it"),
+        words => format!("{author} aborted it: {words}"),
+    };
+    let force = request.force_without_majority;
+    let author = Author {
+        name: &author,
+        force,
+    };
+    let written = rollouts.abort(author, reason, &request.expected_digest, &note);
+    Ok(written.await?.answer(&note))
+}

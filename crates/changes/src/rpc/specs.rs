@@ -1,0 +1,324 @@
+//! The RPC handlers that check, render, apply, edit and read specs.
+
+use std::sync::Arc;
+
+use hafleet_api::call::{Answer, Intent, caller, note, optional, received, required, this_node};
+use hafleet_api::{Failure, access, v1};
+use hafleet_cluster::Expect;
+use hafleet_dataplane::SpecOrigin;
+use hafleet_haproxy::dry_run;
+use hafleet_kit::occupy;
+use hafleet_model::spec::{KeptFile, SpecFile};
+use hafleet_model::{Digest, DocumentKind, Spec};
+use hafleet_state::{Fleet, store_failure};
+use tonic::{Request, Response};
+
+use crate::apply::{Applied, Changes, Proposal};
+use crate::commit::Cause;
+use crate::edit::describe_edits;
+use crate::edit::files::{Entries, entries};
+use crate::rollout::status::taken_back_message;
+use crate::rollout::waves::ApplyOptions;
+
+/// Handles `CheckSpec`.
+pub async fn check(
+    changes: &Changes,
+    request: Request<v1::CheckSpecRequest>,
+) -> Answer<v1::CheckSpecResponse> {
+    let caller = caller(&request)?;
+    let turn = changes.permits.for_check(caller).await?;
+    let origin = SpecOrigin::Proposed(access::standing(caller));
+    let v1::CheckSpecRequest {
+        spec,
+        files,
+        without_tests,
+        this_node_only,
+    } = request.into_inner();
+    let whole = changes
+        .validator
+        .files
+        .proposal(&spec, files, turn.as_ref())
+        .await?;
+    let mut candidate = changes.local.renderer.read(&whole.text, origin)?;
+    candidate.is_tested = !without_tests;
+    let said = match this_node_only {
+        true => {
+            changes
+                .validator
+                .ask_haproxy(&candidate, &whole.text)
+                .await?
+        }
+        false => {
+            candidate.check_features(changes.validator.features)?;
+            changes
+                .validator
+                .ask_all_versions(&candidate, &whole.text, origin, turn)
+                .await?
+        }
+    };
+    let untested = dry_run::untested(said.untested);
+    let warnings = said.warnings.into_iter().chain(untested);
+    Ok(Response::new(v1::CheckSpecResponse {
+        warnings: warnings.map(Into::into).collect(),
+    }))
+}
+
+/// Marks a call for the audit log if it carries a `spec`. An empty one stands for the stored spec.
+pub(crate) fn audit_proposal<T>(request: &Request<T>, spec: &str) {
+    if !spec.is_empty() {
+        note(request).about("a proposed spec");
+    }
+}
+
+/// Handles `RenderSpec`.
+pub async fn render(
+    changes: &Changes,
+    request: Request<v1::RenderSpecRequest>,
+) -> Answer<v1::RenderSpecResponse> {
+    let caller = caller(&request)?;
+    let standing = access::standing(caller);
+    audit_proposal(&request, &request.get_ref().spec);
+    this_node(&request.get_ref().node_id)?;
+    let turn = changes.permits.for_check(caller).await?;
+    let request = request.into_inner();
+    let candidate = match request.spec.as_str() {
+        "" => changes
+            .local
+            .renderer
+            .read(changes.fleet.revision(None)?.body(), SpecOrigin::Stored)?,
+        spec => {
+            let whole = changes
+                .validator
+                .files
+                .proposal(spec, request.files, turn.as_ref())
+                .await?;
+            changes
+                .local
+                .renderer
+                .read(&whole.text, SpecOrigin::Proposed(standing))?
+        }
+    };
+    Ok(Response::new(v1::RenderSpecResponse {
+        node_id: changes.fleet.node.to_string(),
+        haproxy_cfg: changes
+            .local
+            .renderer
+            .inspector
+            .preview(candidate.rendered()),
+    }))
+}
+
+/// Handles `ApplySpec`.
+pub async fn apply(
+    changes: &Changes,
+    request: Request<v1::ApplySpecRequest>,
+) -> Answer<v1::WriteSpecResponse> {
+    let (note, author, request) = received(request)?;
+    let intent = Intent::new(author, request.comment, request.force_without_majority);
+    let proposal = Proposal {
+        text: request.spec,
+        files: request.files,
+        origin: SpecOrigin::to_apply(request.without_tests),
+        expected: optional("expected_revision", &request.expected_revision)?,
+        seen: optional("seen_revision", &request.seen_revision)?,
+        options: ApplyOptions {
+            can_follow: request.can_follow,
+            now: request.now || request.force_without_majority,
+            again: request.again,
+            replace: request.replace,
+            require_pass: request.require_pass,
+            accept: request.accept.into_iter().collect(),
+        },
+    };
+    Ok(
+        match changes.apply(proposal, intent.after(request.spent)).await? {
+            Applied::Committed(written) => written.answer(&note),
+            Applied::Staged(response) => Response::new(response),
+        },
+    )
+}
+
+/// Handles `EditSpec`.
+pub async fn edit(
+    changes: &Changes,
+    request: Request<v1::EditSpecRequest>,
+) -> Answer<v1::WriteSpecResponse> {
+    let (note, author, mut request) = received(request)?;
+    changes.fleet.expect_leader()?;
+    let skipped = changes.writer.read_lists(&mut request.edits)?;
+    let edits: Arc<[v1::SpecEdit]> = request.edits.into();
+    note.about(describe_edits(&edits));
+    let expected = optional("expected_revision", &request.expected_revision)?;
+    let origin = SpecOrigin::to_apply(request.without_tests);
+    let intent = Intent::new(author, request.comment, request.force_without_majority);
+    let mut written = changes
+        .writer
+        .edit(&edits, origin, expected, intent.after(request.spent))
+        .await?;
+    written.warnings.extend(skipped);
+    Ok(written.answer(&note))
+}
+
+/// Handles `RollbackSpec`.
+pub async fn rollback(
+    changes: &Changes,
+    request: Request<v1::RollbackSpecRequest>,
+) -> Answer<v1::WriteSpecResponse> {
+    let (note, author, request) = received(request)?;
+    note.about(request.revision.as_str());
+    let revision = required("revision", &request.revision)?;
+    let expect = optional("expected_revision", &request.expected_revision)?;
+    let expect = expect.map_or(Expect::Any, Expect::Revision);
+    changes.fleet.expect_leader()?;
+    let earlier = changes.fleet.revision(Some(revision))?;
+    changes.fleet.specs.offer(earlier.texts());
+    let comment = match request.comment.as_str() {
+        "" => format!("back to {revision}"),
+        _ => request.comment,
+    };
+    let intent = Intent::new(author, comment, request.force_without_majority);
+    let intent = intent.after(request.spent);
+    let author = intent.author.clone();
+    let mut written = changes
+        .writer
+        .commit_stored(earlier.body(), Cause::Replace, expect, intent)
+        .await?;
+    // A new revision ends a rollout by itself.
+    if let Some((rollout, _)) = changes.fleet.rollout().filter(|_| written.is_unchanged) {
+        written.warnings.push(
+            changes
+                .rollouts
+                .store
+                .abort_for_current_spec(&rollout, &author)
+                .await?,
+        );
+    }
+    Ok(written.answer(&note))
+}
+
+/// Handles `GetSpec`.
+pub async fn get(
+    fleet: &Fleet,
+    request: Request<v1::GetSpecRequest>,
+) -> Answer<v1::GetSpecResponse> {
+    let revision = optional("revision", &request.get_ref().revision)?;
+    let document = fleet.revision(revision)?;
+    Ok(Response::new(v1::GetSpecResponse {
+        revision: Some(document.header().clone().into()),
+        spec: document.body().to_owned(),
+    }))
+}
+
+/// Handles `ListSpecHistory`.
+pub async fn history(
+    changes: &Changes,
+    request: Request<v1::ListSpecHistoryRequest>,
+) -> Answer<v1::ListSpecHistoryResponse> {
+    let limit = match request.get_ref().limit {
+        0 => usize::MAX,
+        limit => usize::try_from(limit).unwrap_or(usize::MAX),
+    };
+    let kind = DocumentKind::Spec;
+    let revisions = changes
+        .fleet
+        .cluster
+        .history(kind)
+        .map_err(|error| store_failure(&error))?;
+    let revisions = revisions.into_iter().take(limit);
+    let conflicts = changes.fleet.conflicts_of(kind).into_iter().take(limit);
+    let dismissed = changes.fleet.dismissed_of(kind).into_iter().take(limit);
+    let tried =
+        occupy(|| changes.rollouts.rolled_back(limit)).map_err(|error| store_failure(&error))?;
+    Ok(Response::new(v1::ListSpecHistoryResponse {
+        revisions: revisions.map(Into::into).collect(),
+        conflicts: conflicts.map(Into::into).collect(),
+        dismissed: dismissed.map(Into::into).collect(),
+        tried: tried.into_iter().map(taken_back_message).collect(),
+    }))
+}
+
+/// Handles `DiffSpec`.
+pub async fn diff(
+    changes: &Changes,
+    request: Request<v1::DiffSpecRequest>,
+) -> Answer<v1::DiffSpecResponse> {
+    let request = request.into_inner();
+    let from = required("from_revision", &request.from_revision)?;
+    let to = optional("to_revision", &request.to_revision)?;
+    let (from, to) = (
+        changes.fleet.revision(Some(from))?,
+        changes.fleet.revision(to)?,
+    );
+    let [from_revision, to_revision] = [&from, &to].map(|document| document.revision().to_string());
+    let old = (from_revision.as_str(), from.body());
+    let diff = occupy(|| {
+        changes
+            .validator
+            .files
+            .difference(old, (&to_revision, to.body()))
+    });
+    Ok(Response::new(v1::DiffSpecResponse {
+        from_revision,
+        to_revision,
+        diff,
+    }))
+}
+
+/// Handles `GetSpecSchema`.
+pub async fn schema(_: Request<v1::GetSpecSchemaRequest>) -> Answer<v1::GetSpecSchemaResponse> {
+    let json_schema = Spec::json_schema().to_string();
+    Ok(Response::new(v1::GetSpecSchemaResponse { json_schema }))
+}
+
+/// Handles `GetSpecFiles`.
+pub async fn files(
+    fleet: &Fleet,
+    request: Request<v1::GetSpecFilesRequest>,
+) -> Answer<v1::GetSpecFilesResponse> {
+    let v1::GetSpecFilesRequest { revision, name } = request.into_inner();
+    let document = fleet.revision(optional("revision", &revision)?)?;
+    let loaded = fleet.specs.read(&document);
+    let loaded = loaded.map_err(Failure::InvalidSpec)?;
+    let entries = match loaded.spec.files.is_empty() {
+        true => Entries::new(),
+        false => entries(document.body())?,
+    };
+    let contents = loaded.spec.files.iter();
+    let contents = contents.filter_map(|(name, file)| Some((name, file.text()?)));
+    let wanted = contents.filter(|(file, _)| name.is_empty() || **file == name);
+    let files = wanted.map(|(file, content)| {
+        let kept = match entries.get(file) {
+            Some(SpecFile::Kept(kept)) => kept.clone(),
+            _ => KeptFile::default(),
+        };
+        let digest = kept.sha256;
+        let digest = digest.unwrap_or_else(|| Digest::of(content.as_bytes()));
+        v1::SpecFileInfo {
+            name: file.clone(),
+            bytes: u64::try_from(content.len()).unwrap_or(u64::MAX),
+            sha256: digest.to_string(),
+            from: kept.from.unwrap_or_default(),
+            content: match name.is_empty() {
+                true => String::new(),
+                false => content.as_ref().to_owned(),
+            },
+        }
+    });
+    let files: Vec<_> = files.collect();
+    if files.is_empty() && !name.is_empty() {
+        let there: Vec<_> = entries.keys().map(String::as_str).collect();
+        let there = match there.is_empty() {
+            true => "it has none".to_owned(),
+            false => format!("it has {}", there.join(", ")),
+        };
+        return Err(Failure::InvalidArgument {
+            field: "name",
+            problem: format!("there is no file {name:?} in the spec: {there}"),
+        }
+        .into());
+    }
+    Ok(Response::new(v1::GetSpecFilesResponse {
+        revision: document.revision().to_string(),
+        files,
+    }))
+}

@@ -1,0 +1,236 @@
+//! Commits and rollouts in a fleet of one node, without RPC handlers.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use hafleet_api::call::Intent;
+use hafleet_api::gate::Note;
+use hafleet_api::{Failure, v1};
+use hafleet_dataplane::{LocalConfigStore, LocalNode, Renderer, SpecOrigin};
+use hafleet_model::overrides::Provenance;
+use hafleet_model::report::{OwnConfiguration, Tries};
+use hafleet_model::rollout::Rollout;
+use hafleet_model::{Digest, DocumentKind, NodeId};
+use hafleet_query::{Part, Wanted};
+use hafleet_rollout::Baseline;
+use hafleet_state::{
+    Activation, Author, Features, LeaderLoop, NoPart, Outcome, Reconcile as _, Traces, now_ms,
+};
+
+use crate::apply::{Applied, Proposal};
+use crate::fixture::Node;
+use crate::rollout::start::NewRollout;
+use crate::rollout::waves::{Advance, ApplyOptions};
+use crate::validate::undo::check_undo;
+use crate::{Changes, CriticalProblems, NodeStatistics, RolloutController};
+
+const BASE: &str = "version: 1
+rollout: {settle: 30s}
+frontends:
+  - {name: web, binds: [{port: 18080}], default_backend: app}
+backends:
+  - name: app
+    servers:
+      - {name: s1, address: 192.0.2.1, port: 80}
+";
+
+fn candidate() -> String {
+    BASE.replace("name: web,", "name: web, maxconn: 77,")
+}
+
+/// A fleet without traffic or problems.
+struct Idle;
+
+#[async_trait]
+impl NodeStatistics for Idle {
+    async fn query(&self, _: &NodeId, _: &Wanted, _: Duration) -> Result<Part, NoPart> {
+        Ok(Part::default())
+    }
+
+    fn baseline(&self) -> Baseline {
+        Baseline::default()
+    }
+}
+
+impl CriticalProblems for Idle {
+    fn critical(&self) -> BTreeSet<String> {
+        BTreeSet::new()
+    }
+}
+
+/// Starts a leader whose spec is [`BASE`].
+async fn leader() -> (Node, Changes) {
+    let node = Node::start().await;
+    node.write(DocumentKind::Spec, BASE).await;
+    let (fleet, directory) = (node.fleet(), node.directory.path());
+    let (traces, _) = Traces::new(fleet.node.clone(), false);
+    let renderer = Renderer::new(fleet, node.proxy.inspector(), directory);
+    let local_config = LocalConfigStore::open(directory.join("local")).unwrap();
+    let local = LocalNode::new(renderer, local_config, directory);
+    let changes = Changes::new(
+        local,
+        Features { ec2: None },
+        traces,
+        Arc::new(Idle),
+        Arc::new(Idle),
+    );
+    (node, changes)
+}
+
+fn intent() -> Intent {
+    Intent::new("ada".to_owned(), String::new(), false)
+}
+
+fn spec(changes: &Changes) -> String {
+    changes.fleet.specs.document().unwrap().body().to_owned()
+}
+
+async fn start_canary(changes: &Changes) -> Arc<Rollout> {
+    let new = NewRollout {
+        nodes: [changes.fleet.node.clone()].into(),
+        plan: None,
+        provenance: Provenance {
+            author: "ada".to_owned(),
+            comment: String::new(),
+            since_ms: now_ms(),
+            until_ms: Some(now_ms() + 3_600_000),
+        },
+    };
+    let (text, origin) = (candidate(), SpecOrigin::to_apply(false));
+    changes
+        .rollouts
+        .begin(&text, origin, None, new)
+        .await
+        .unwrap()
+        .0
+}
+
+async fn add_server(changes: &Changes) -> Result<(), Failure> {
+    let edits: Arc<[_]> = Arc::new([v1::SpecEdit {
+        action: v1::spec_edit::Action::Add.into(),
+        backend: "app".to_owned(),
+        server: "s2".to_owned(),
+        fields: r#"{"address": "192.0.2.2", "port": 80}"#.to_owned(),
+        ..v1::SpecEdit::default()
+    }]);
+    let origin = SpecOrigin::to_apply(false);
+    changes
+        .writer
+        .edit(&edits, origin, None, intent())
+        .await
+        .map(drop)
+}
+
+async fn abort(changes: &Changes) {
+    let (author, note) = (Author::named("ada"), Note::default());
+    let aborted = changes
+        .rollouts
+        .abort(author, "a test".to_owned(), "", &note);
+    aborted.await.unwrap();
+    assert_eq!(spec(changes), BASE);
+    let overrides = changes.fleet.overrides.holding();
+    assert!(overrides.rollout.is_none() && overrides.tried.unwrap().is_aborted);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn edit_reaches_the_candidate_and_survives_its_promotion() {
+    let (_node, changes) = leader().await;
+    let rollout = start_canary(&changes).await;
+    add_server(&changes).await.unwrap();
+    assert!(spec(&changes).contains("s2") && !spec(&changes).contains("maxconn"));
+
+    // A canary has a candidate beside whichever of the two specs it has stored (invariant I19).
+    let (stored, edited) = changes.fleet.rollout().unwrap();
+    let before = stored.change_of(Digest::of(BASE.as_bytes())).unwrap();
+    assert_eq!(before.apply(BASE), Some(candidate()));
+    assert!(edited.contains("s2") && edited.contains("maxconn"));
+
+    let promoted = changes
+        .rollouts
+        .advance(&rollout, Advance::AllNodes, intent());
+    assert!(promoted.await.unwrap().is_some());
+    assert_eq!(spec(&changes), edited);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn abort_ends_a_canary_and_keeps_the_spec() {
+    let (_node, changes) = leader().await;
+    start_canary(&changes).await;
+    abort(&changes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn single_node_commits_at_once_and_abort_restores_the_previous_spec() {
+    let (_node, changes) = leader().await;
+    let proposal = Proposal {
+        text: candidate(),
+        files: HashMap::new(),
+        origin: SpecOrigin::to_apply(false),
+        expected: None,
+        seen: None,
+        options: ApplyOptions::default(),
+    };
+    let applied = changes.apply(proposal, intent()).await.unwrap();
+    assert!(matches!(applied, Applied::Committed(_)));
+    assert_eq!(spec(&changes), candidate());
+    assert!(changes.fleet.promoted().is_some());
+    abort(&changes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn controller_rolls_back_a_candidate_that_haproxy_rejects() {
+    let (_node, changes) = leader().await;
+    let (fleet, rollout) = (&changes.fleet, start_canary(&changes).await);
+    fleet.cluster.report(|report| {
+        report.tries = Some(Tries {
+            spec: rollout.given,
+            runs: false,
+        });
+        report.own_configuration = Some(OwnConfiguration {
+            author: "ada".to_owned(),
+            comment: String::new(),
+            since_ms: 0,
+            error: Some("no memory".to_owned()),
+        });
+    });
+    let mut view = fleet.cluster.view();
+    let reported = view.wait_for(|view| view.own().unwrap().report.tries.is_some());
+    let reported = tokio::time::timeout(Duration::from_secs(20), reported);
+    drop(reported.await.unwrap());
+
+    let mut controller = LeaderLoop::new(fleet, RolloutController::new(changes.rollouts.clone()));
+    assert_eq!(controller.reconcile(Activation::Start).await, Outcome::Done);
+    let rolled_back = fleet.overrides.holding().tried.unwrap();
+    assert!(rolled_back.does_harm && rolled_back.reason.contains("no memory"));
+    assert_eq!(spec(&changes), BASE);
+}
+
+/// Runs `call` where its parsing cannot start before the deadline has passed.
+fn past_deadline<T>(call: impl Future<Output = T>) -> T {
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    builder
+        .enable_time()
+        .start_paused(true)
+        .max_blocking_threads(1);
+    builder.build().unwrap().block_on(async {
+        let (release, released) = mpsc::channel::<()>();
+        tokio::task::spawn_blocking(move || released.recv());
+        let (result, ()) =
+            tokio::join!(biased; call, tokio::time::advance(Duration::from_secs(60)));
+        drop(release);
+        result
+    })
+}
+
+#[test]
+fn edits_and_the_undo_check_have_a_parse_deadline() {
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let (_node, changes) = runtime.block_on(leader());
+    let edited = past_deadline(add_server(&changes));
+    assert!(matches!(edited, Err(Failure::TimedOut(_))), "{edited:?}");
+    let checked = past_deadline(check_undo(&changes.fleet, &candidate(), "ada", None, None));
+    assert!(matches!(checked, Err(Failure::TimedOut(_))), "{checked:?}");
+    assert_eq!(spec(&changes), BASE);
+}

@@ -1,0 +1,89 @@
+//! Tells the author of a spec whose changes it would undo.
+
+use std::sync::Arc;
+
+use hafleet_api::Failure;
+use hafleet_kit::abridged;
+use hafleet_model::spec::{self, Finding, Items};
+use hafleet_model::{Document, Revision};
+use hafleet_state::{Fleet, Permit, within_deadline};
+
+/// The most revisions that are examined one by one. Each costs a parse of the spec.
+const MAX_REVISIONS: usize = 10;
+const MAX_PATHS: usize = 3;
+
+/// Returns a warning for each revision that `spec` undoes, back to the last one by `author`.
+///
+/// # Errors
+/// If it undoes a change that is newer than the revision `seen`, by any author, or if the parse deadline passes.
+pub(crate) async fn check_undo(
+    fleet: &Fleet,
+    spec: &str,
+    author: &str,
+    seen: Option<Revision>,
+    permit: Option<&Permit>,
+) -> Result<Vec<Finding>, Failure> {
+    let newest = fleet.specs.document();
+    let Some(newest) = newest.filter(|newest| is_relevant(newest, author, seen)) else {
+        return Ok(Vec::new());
+    };
+    let (fleet, spec, author) = (fleet.clone(), spec.to_owned(), author.to_owned());
+    let search = move || search_history(&fleet, newest, &spec, &author, seen);
+    within_deadline(permit.cloned(), search).await?
+}
+
+fn is_relevant(revision: &Document, author: &str, seen: Option<Revision>) -> bool {
+    seen.is_some_and(|seen| revision.revision() > seen) || revision.header().author != author
+}
+
+fn search_history(
+    fleet: &Fleet,
+    mut revision: Arc<Document>,
+    spec: &str,
+    author: &str,
+    seen: Option<Revision>,
+) -> Result<Vec<Finding>, Failure> {
+    let is_unseen = |one: &Document| seen.is_some_and(|seen| one.revision() > seen);
+    // The spec cache is not used: it replaces the digests of files with their contents.
+    let items = |text: &str| Some(Items::of(&spec::load(text).ok()?.spec));
+    let Some((proposed, current)) = items(spec).zip(items(revision.body())) else {
+        return Ok(Vec::new());
+    };
+    let (mut after, mut warnings) = (current.clone(), Vec::new());
+    for count in 1..=MAX_REVISIONS {
+        let parent = revision.header().parent.map(|parent| parent.revision);
+        // The last step covers all remaining unseen revisions at once.
+        let skips = count == MAX_REVISIONS && is_unseen(&revision) && parent != seen;
+        let parent = if skips { seen } else { parent };
+        let Some(parent) = parent.and_then(|parent| fleet.revision(Some(parent)).ok()) else {
+            break;
+        };
+        let Some(before) = items(parent.body()) else {
+            break;
+        };
+        let paths = proposed.undoes((&before, &after), &current);
+        if !paths.is_empty() {
+            let text = describe(&revision, skips, &paths);
+            if is_unseen(&revision) {
+                return Err(Failure::WouldUndo(text));
+            }
+            warnings.push(Finding::new("", format!("this spec {text}")));
+        }
+        if !is_relevant(&parent, author, seen) {
+            break;
+        }
+        (revision, after) = (parent, before);
+    }
+    Ok(warnings)
+}
+
+fn describe(revision: &Document, includes_earlier: bool, paths: &[String]) -> String {
+    let named = abridged(paths, MAX_PATHS);
+    let earlier = if includes_earlier {
+        " or an earlier one"
+    } else {
+        ""
+    };
+    let (number, author) = (revision.revision(), &revision.header().author);
+    format!("undoes revision {number} by {author}{earlier} ({named})")
+}

@@ -1,0 +1,153 @@
+//! Finds out whether another node can access the resources that the leader cannot.
+//!
+//! The leader gossips the resources that it cannot access. Each follower probes those, and gossips the results. The leader hands
+//! over only if a follower succeeded, so a resource that is denied to every node causes no leader change.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use hafleet_aws::{AskEc2, ConnectEc2, Ec2Settings};
+use hafleet_cluster::{Cluster, View};
+use hafleet_dns::Zones;
+use hafleet_model::report::NodeReport;
+use hafleet_state::{Activation, Outcome, Reconcile, watch_for};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::fitness::Fitness;
+use crate::fitness::resources::{Probe, RequiredResources};
+use crate::fitness::rule::{Inability, Job};
+use crate::virtual_ip::elastic::read::check_access;
+
+/// The shortest interval between two probes of a resource by one node.
+const MIN_INTERVAL: Duration = Duration::from_secs(30);
+/// The average interval between probes by any two nodes of a large fleet. AWS limits the request rate per account.
+const INTERVAL_PER_NODE: Duration = Duration::from_secs(3);
+/// The delay between the first probes of consecutive nodes.
+const STAGGER: Duration = Duration::from_millis(200);
+
+/// The control loop that maintains `NodeReport::access`.
+pub struct AccessLoop {
+    cluster: Cluster,
+    view: watch::Receiver<Arc<View>>,
+    inabilities: watch::Receiver<BTreeMap<Job, Inability>>,
+    required: RequiredResources,
+    ec2: Arc<dyn AskEc2>,
+    zones: Arc<dyn Zones>,
+    /// The keys that the leader listed in the last round, or `None` if this node was the leader.
+    requested: Option<BTreeSet<String>>,
+    /// The result of the last probe for each requested key, and when the next probe is due.
+    results: BTreeMap<String, (Option<bool>, Instant)>,
+}
+
+impl AccessLoop {
+    /// Creates the loop, which probes `required` resources with `ec2` and `zones`.
+    pub fn new(
+        cluster: Cluster,
+        fitness: &Fitness,
+        required: RequiredResources,
+        ec2: ConnectEc2,
+        zones: Arc<dyn Zones>,
+    ) -> Self {
+        Self {
+            view: cluster.view(),
+            inabilities: fitness.inabilities.subscribe(),
+            ec2: ec2(Ec2Settings::default()),
+            requested: None,
+            results: BTreeMap::new(),
+            cluster,
+            required,
+            zones,
+        }
+    }
+
+    async fn probe(&self, probe: &Probe, view: &View) -> bool {
+        match probe {
+            Probe::Source(query) => self.ec2.instances(query).await.is_ok(),
+            Probe::Zone(record) => hafleet_dns::check_access(&*self.zones, record)
+                .await
+                .is_ok(),
+            Probe::ElasticIps(ids) => {
+                let ids = ids.iter().cloned().collect();
+                check_access(&*self.ec2, view, &ids).await.is_ok()
+            }
+        }
+    }
+
+    /// Probes the resources in `keys` that are due.
+    async fn probe_requested(&mut self, keys: &BTreeSet<String>, view: &View) {
+        let count = |nodes: usize| u32::try_from(nodes).unwrap_or(u32::MAX);
+        let position = view.live().position(|member| member.is_self).unwrap_or(0);
+        let (now, mut due) = (Instant::now(), Vec::new());
+        let mut results = BTreeMap::new();
+        for (resource, probe) in self.required.current() {
+            let key = resource.key();
+            if keys.contains(&key) {
+                let first = (None, now + STAGGER * count(position));
+                let result = self.results.remove(&key).unwrap_or(first);
+                due.extend((result.1 <= now).then(|| (key.clone(), probe.clone())));
+                results.insert(key, result);
+            }
+        }
+        let outcomes = join_all(due.iter().map(|(_, probe)| self.probe(probe, view))).await;
+        let next = Instant::now() + MIN_INTERVAL.max(INTERVAL_PER_NODE * count(view.live_count()));
+        for ((key, _), has_access) in due.into_iter().zip(outcomes) {
+            results.insert(key, (Some(has_access), next));
+        }
+        self.results = results;
+    }
+
+    fn publish(&self, view: &View, access: impl Iterator<Item = (String, bool)>) {
+        let access = Some(access.take(NodeReport::MAX_ACCESS).collect());
+        if view.own().is_none_or(|own| own.report.access != access) {
+            self.cluster.report(|report| report.access = access);
+        }
+    }
+}
+
+/// Returns the keys of the resources that the leader cannot access, or `None` if this node is the leader.
+fn requested_keys(view: &View) -> Option<BTreeSet<String>> {
+    let leader = view.leadership.leader.as_ref();
+    let access = leader.and_then(|leader| view.member(leader)?.report.access.as_ref());
+    let denied = access
+        .into_iter()
+        .flatten()
+        .filter(|(_, has_access)| !**has_access);
+    (!view.leadership.is_leader()).then(|| denied.map(|(key, _)| key.clone()).collect())
+}
+
+impl Reconcile for AccessLoop {
+    const NAME: &'static str = "access";
+
+    async fn changed(&mut self) {
+        let requested = &self.requested;
+        tokio::select! {
+            () = watch_for(&mut self.view, |view| requested_keys(view) != *requested) => {}
+            Ok(()) = self.inabilities.changed() => {}
+        }
+    }
+
+    async fn reconcile(&mut self, _: Activation) -> Outcome {
+        let view = Arc::clone(&self.view.borrow_and_update());
+        let inabilities = self.inabilities.borrow_and_update().clone();
+        self.requested = requested_keys(&view);
+        match self.requested.clone().filter(|keys| !keys.is_empty()) {
+            Some(keys) => self.probe_requested(&keys, &view).await,
+            None => self.results.clear(),
+        }
+        let denied = inabilities.keys().filter_map(Job::resource);
+        let denied = denied.map(|resource| (resource.key(), false));
+        let results = self.results.iter();
+        let probed = results.filter_map(|(key, (result, _))| Some((key.clone(), (*result)?)));
+        self.publish(&view, denied.chain(probed));
+        match self.results.values().map(|(_, due)| *due).min() {
+            Some(until) => Outcome::Deferred {
+                until,
+                reason: "the leader cannot access a resource",
+            },
+            None => Outcome::Done,
+        }
+    }
+}

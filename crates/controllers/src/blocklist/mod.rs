@@ -1,0 +1,4 @@
+//! Clients that every HAProxy in the fleet rejects.
+
+pub mod controller;
+pub mod rpc;

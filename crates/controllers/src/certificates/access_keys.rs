@@ -1,0 +1,89 @@
+//! The access keys of programs: made, removed, and told without their secrets.
+
+use hafleet_api::call::{Answer, Intent, received, required};
+use hafleet_api::{Failure, v1};
+use hafleet_identity::{Credentials, certificate};
+use hafleet_model::secrets::{AccessKey, CertificateName, Confidential};
+use hafleet_state::Fleet;
+use tonic::{Request, Response};
+
+use super::writer::{CertificateChange, CertificateWriter};
+
+/// Shorter secrets can be guessed.
+const MIN_SECRET_LEN: usize = 20;
+
+/// Handles `PutAccessKey`.
+pub async fn put(
+    writer: &CertificateWriter,
+    credentials: &Credentials,
+    request: Request<v1::PutAccessKeyRequest>,
+) -> Answer<v1::WriteCertificateResponse> {
+    let (note, author, request) = received(request)?;
+    note.about(request.access_key_id.as_str());
+    let id: CertificateName = required("access_key_id", &request.access_key_id)?;
+    let refused = |field, problem: &str| Failure::InvalidArgument {
+        field,
+        problem: problem.to_owned(),
+    };
+    let is_id = (16..=128).contains(&id.as_str().len())
+        && id
+            .as_str()
+            .bytes()
+            .all(|byte| byte.is_ascii_uppercase() || byte.is_ascii_digit());
+    if !is_id {
+        let problem = "an id is of 16 to 128 upper case letters and digits";
+        Err(refused("access_key_id", problem))?;
+    }
+    let is_secret = request.secret.len() >= MIN_SECRET_LEN
+        && request.secret.bytes().all(|byte| byte.is_ascii_graphic());
+    if !is_secret {
+        let problem = format!("a secret has at least {MIN_SECRET_LEN} letters, digits and signs");
+        Err(refused("secret", &problem))?;
+    }
+    let vouched = credentials.vouch_for_holder(&request.certificate);
+    vouched.map_err(|problem| refused("certificate", &problem))?;
+    let change = CertificateChange::PutAccessKey(AccessKey {
+        secret: Confidential::new(request.secret),
+        certificate: request.certificate,
+    });
+    let intent = Intent::new(author, request.comment, false);
+    let written = writer.write(&id, &change, &intent).await?;
+    Ok(written.answer(&note))
+}
+
+/// Handles `RemoveAccessKey`.
+pub async fn remove(
+    writer: &CertificateWriter,
+    request: Request<v1::RemoveAccessKeyRequest>,
+) -> Answer<v1::WriteCertificateResponse> {
+    let (note, author, request) = received(request)?;
+    note.about(request.access_key_id.as_str());
+    let id = required("access_key_id", &request.access_key_id)?;
+    let intent = Intent::new(author, request.comment, false);
+    let change = CertificateChange::RemoveAccessKey;
+    let written = writer.write(&id, &change, &intent).await?;
+    Ok(written.answer(&note))
+}
+
+/// Handles `ListAccessKeys`.
+pub async fn list(
+    fleet: &Fleet,
+    credentials: &Credentials,
+    _: Request<v1::ListAccessKeysRequest>,
+) -> Answer<v1::ListAccessKeysResponse> {
+    let secrets = fleet.secrets.open().map_err(Failure::from)?;
+
+    let keys = secrets.access_keys().iter().map(|(id, key)| {
+        let facts = certificate::describe(&key.certificate).ok();
+        let identity = facts.and_then(|facts| facts.identity);
+        let vouched = credentials.vouch_for_holder(&key.certificate);
+        v1::AccessKeyInfo {
+            access_key_id: id.to_string(),
+            person: identity.map_or_else(String::new, |identity| identity.principal.to_string()),
+            problem: vouched.err().unwrap_or_default(),
+        }
+    });
+    Ok(Response::new(v1::ListAccessKeysResponse {
+        keys: keys.collect(),
+    }))
+}

@@ -1,0 +1,194 @@
+//! Certificates that the fleet orders by itself: what callers are told of that and ask for; all of it is the leader's.
+
+use std::collections::BTreeMap;
+
+use hafleet_acme::{account_of, new_account};
+use hafleet_api::call::{Answer, Intent, received, required};
+use hafleet_api::{Failure, v1};
+use hafleet_model::Secrets;
+use hafleet_model::secrets::{AccountBinding, AcmeAccount, Confidential};
+use hafleet_state::{Fleet, KeyChoice};
+use tonic::{Request, Response};
+
+use super::requests::{AcmeHandle, Unordered};
+use crate::certificates::writer::CertificateWriter;
+use crate::task_handle::has_just_begun;
+
+/// Handles `ListCertificateOrders`.
+pub async fn list(
+    fleet: &Fleet,
+    acme: &AcmeHandle,
+    _: Request<v1::ListCertificateOrdersRequest>,
+) -> Answer<v1::ListCertificateOrdersResponse> {
+    fleet.expect_leader()?;
+    Ok(Response::new(acme.status().unwrap_or_default()))
+}
+
+/// Handles `OrderCertificate`.
+pub async fn order(
+    fleet: &Fleet,
+    acme: &AcmeHandle,
+    request: Request<v1::OrderCertificateRequest>,
+) -> Answer<v1::OrderCertificateResponse> {
+    let (note, author, request) = received(request)?;
+    let wanted = match (request.all, request.name.as_str()) {
+        (true, "") => None,
+        (true, _) => Err(Failure::InvalidArgument {
+            field: "name",
+            problem: "either a name or `all`".to_owned(),
+        })?,
+        (false, name) => Some(required::<String>("name", name)?),
+    };
+    note.about(wanted.as_deref().unwrap_or("all certificates"));
+    fleet.expect_leader()?;
+    let newest = fleet.specs.newest();
+    let orders = newest.iter().flat_map(|newest| &newest.spec.certificates);
+    let ordered: Vec<String> = orders
+        .map(|order| order.name().to_owned())
+        .filter(|name| wanted.as_ref().is_none_or(|wanted| wanted == name))
+        .collect();
+    if let (Some(name), []) = (&wanted, ordered.as_slice()) {
+        Err(unordered(name))?;
+    }
+    let asked = acme.order(ordered.clone(), request.revoke, author.clone());
+    let unrevoked = asked.await.map_err(|why| match why {
+        Unordered::NotLeading => has_just_begun(),
+        Unordered::Unknown(name) => unordered(&name),
+        Unordered::Unwritten(failure) => failure,
+    })?;
+    tracing::info!(
+        certificates = ordered.join(", "),
+        author,
+        revoke = request.revoke,
+        "certificates are to be ordered at once"
+    );
+    let secrets = fleet.secrets.open().map_err(Failure::from)?;
+    let others = secrets.iter().map(|(name, _)| name.to_string());
+    let others = others.filter(|name| request.all && !ordered.contains(name));
+    Ok(Response::new(v1::OrderCertificateResponse {
+        others: others.collect(),
+        ordered,
+        unrevoked,
+    }))
+}
+
+fn unordered(name: &str) -> Failure {
+    Failure::InvalidArgument {
+        field: "name",
+        problem: format!(
+            "the spec has no {name:?} under `certificates`, so nobody renews it but you, by `hafleet certificate put`"
+        ),
+    }
+}
+
+/// Handles `ListCertificateIssuers`.
+pub async fn issuers(
+    fleet: &Fleet,
+    _: Request<v1::ListCertificateIssuersRequest>,
+) -> Answer<v1::ListCertificateIssuersResponse> {
+    let secrets = fleet.secrets.open().map_err(Failure::from)?;
+    let Some(account) = secrets.acme() else {
+        return Ok(Response::new(v1::ListCertificateIssuersResponse::default()));
+    };
+    let issuers = account.issuers.iter().map(|(directory, issuer)| {
+        let binding = issuer.binding.as_ref();
+        v1::CertificateIssuer {
+            directory: directory.clone(),
+            account: issuer.account.clone().unwrap_or_default(),
+            key_id: binding.map_or_else(String::new, |binding| binding.key_id.clone()),
+            has_former_key: issuer.former_key.is_some(),
+        }
+    });
+    Ok(Response::new(v1::ListCertificateIssuersResponse {
+        thumbprint: account.thumbprint.clone(),
+        issuers: issuers.collect(),
+    }))
+}
+
+/// Handles `PutCertificateIssuer`.
+pub async fn put_issuer(
+    writer: &CertificateWriter,
+    request: Request<v1::PutCertificateIssuerRequest>,
+) -> Answer<v1::WriteCertificateResponse> {
+    let (note, author, request) = received(request)?;
+    note.about(request.directory.as_str());
+    let refused = |field, problem: &str| Failure::InvalidArgument {
+        field,
+        problem: problem.to_owned(),
+    };
+    let own = match request.account_key_pem.as_str() {
+        "" => None,
+        pem => {
+            let account = account_of(&Confidential::new(pem));
+            Some(account.map_err(|error| refused("account_key_pem", &error.words))?)
+        }
+    };
+    let binding = match (request.key_id.as_str(), request.hmac_key.as_str()) {
+        ("", "") => None,
+        ("", _) => Err(refused(
+            "key_id",
+            "missing: the issuer gave an id with the key",
+        ))?,
+        (_, "") => Err(refused(
+            "hmac_key",
+            "missing: the issuer gave a key with the id",
+        ))?,
+        (key_id, hmac_key) => Some(AccountBinding {
+            key_id: key_id.to_owned(),
+            hmac_key: Confidential::new(hmac_key),
+        }),
+    };
+    if binding.is_some() != request.directory.starts_with("https://") {
+        let problem = "the id and the key of a customer belong to the address of an issuer's directory, such as https://ca.example.com/acme/directory";
+        Err(refused("directory", problem))?;
+    }
+    if binding.is_none() && own.is_none() {
+        Err(refused(
+            "key_id",
+            "nothing is given: neither a customer's id and key nor an account's key",
+        ))?;
+    }
+    // What there is when the fleet has no key yet.
+    let new = new_account().map_err(|error| Failure::Internal(error.words))?;
+    writer.fleet.expect_leader()?;
+    let comment = match request.comment.as_str() {
+        "" => format!("put the account at {}", request.directory),
+        comment => comment.to_owned(),
+    };
+    let intent = Intent::new(author, comment, false);
+    let written = writer.edit(KeyChoice::Same, &intent, |secrets| {
+        put(
+            secrets,
+            own.as_ref(),
+            &new,
+            (&request.directory, binding.as_ref()),
+        )
+    });
+    Ok(written.await?.answer(&note))
+}
+
+/// Has the fleet use the key of `own`, if there is one, or of `new`, if it has none yet; and the customer's account.
+fn put(
+    secrets: &mut Secrets,
+    own: Option<&AcmeAccount>,
+    new: &AcmeAccount,
+    (directory, binding): (&str, Option<&AccountBinding>),
+) -> Result<bool, Failure> {
+    let mut account = secrets.acme().unwrap_or(new).clone();
+    if let Some(own) = own.filter(|own| own.thumbprint != account.thumbprint) {
+        // Accounts of the former key are none of this one.
+        let issuers = std::mem::take(&mut account.issuers).into_iter();
+        let bound = issuers.filter_map(|(directory, mut issuer)| {
+            (issuer.account, issuer.former_key) = (None, None);
+            issuer.binding.is_some().then_some((directory, issuer))
+        });
+        account.issuers = bound.collect::<BTreeMap<_, _>>();
+        (account.key, account.thumbprint) = (own.key.clone(), own.thumbprint.clone());
+    }
+    if let Some(binding) = binding {
+        let issuer = account.issuers.entry(directory.to_owned()).or_default();
+        issuer.binding = Some(binding.clone());
+    }
+    let put = secrets.put_acme(account);
+    put.map_err(|error| Failure::Internal(error.to_string()))
+}

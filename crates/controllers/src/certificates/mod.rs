@@ -1,0 +1,9 @@
+//! TLS certificates and the other secrets of the fleet.
+//!
+//! [`writer`] changes them, [`acme`] orders and renews them, and [`served`] checks those that the local HAProxy presents.
+
+pub mod access_keys;
+pub mod acme;
+pub mod rpc;
+pub mod served;
+pub mod writer;

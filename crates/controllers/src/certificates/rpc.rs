@@ -1,0 +1,151 @@
+//! The fleet's certificates: what callers are told of them and ask of them. Nothing that is told has a key in it.
+
+use hafleet_api::call::{Answer, Intent, caller, received, required};
+use hafleet_api::convert::timestamp;
+use hafleet_api::{Failure, v1};
+use hafleet_identity::Bundle;
+use hafleet_model::DocumentKind;
+use hafleet_model::secrets::{CertificateName, Confidential};
+use hafleet_state::{Fleet, Permits};
+use tonic::{Request, Response, Status};
+
+use super::served::ServedCertificates;
+use super::writer::{CertificateChange, CertificateWriter, Uses};
+
+/// A certificate that can be read, or why it cannot.
+pub type ReadBundle = Result<Bundle, String>;
+
+/// Handles `ListCertificates`.
+pub async fn list(
+    writer: &CertificateWriter,
+    permits: &Permits,
+    served: &ServedCertificates,
+    request: Request<v1::ListCertificatesRequest>,
+) -> Answer<v1::ListCertificatesResponse> {
+    let uses = uses(writer, permits, &request).await?;
+    let certificates = bundles(&writer.fleet)?.into_iter();
+    let conflicts = writer.fleet.conflicts_of(DocumentKind::Secrets).into_iter();
+    let newest = writer.fleet.secrets.document();
+    Ok(Response::new(v1::ListCertificatesResponse {
+        revision: newest.map(|document| document.header().clone().into()),
+        certificates: certificates
+            .map(|(name, bundle)| info(&name, bundle, &uses))
+            .collect(),
+        conflicts: conflicts.map(Into::into).collect(),
+        files: files(served),
+        orders: Vec::new(),
+    }))
+}
+
+/// Handles `GetCertificate`.
+pub async fn get(
+    writer: &CertificateWriter,
+    permits: &Permits,
+    request: Request<v1::GetCertificateRequest>,
+) -> Answer<v1::CertificateInfo> {
+    let name: CertificateName = required("name", &request.get_ref().name)?;
+    let secrets = writer.fleet.secrets.open().map_err(Failure::from)?;
+    let pem = secrets.get(&name);
+    let pem = pem.ok_or_else(|| Failure::UnknownCertificate(name.clone()))?;
+    let uses = uses(writer, permits, &request).await?;
+    Ok(Response::new(info(&name, read(pem), &uses)))
+}
+
+/// Handles `PutCertificate`.
+pub async fn put(
+    writer: &CertificateWriter,
+    request: Request<v1::PutCertificateRequest>,
+) -> Answer<v1::WriteCertificateResponse> {
+    let (note, author, request) = received(request)?;
+    note.about(request.name.as_str());
+    let name = required("name", &request.name)?;
+    let change = CertificateChange::Put {
+        pem: Confidential::new(request.pem),
+        allow_expired: request.allow_expired,
+    };
+    let intent = Intent::new(author, request.comment, request.force_without_majority);
+    let written = writer.write(&name, &change, &intent).await?;
+    Ok(written.answer(&note))
+}
+
+/// Handles `RemoveCertificate`.
+pub async fn remove(
+    writer: &CertificateWriter,
+    request: Request<v1::RemoveCertificateRequest>,
+) -> Answer<v1::WriteCertificateResponse> {
+    let (note, author, request) = received(request)?;
+    note.about(request.name.as_str());
+    let name = required("name", &request.name)?;
+    let change = CertificateChange::Remove {
+        force: request.force,
+    };
+    let intent = Intent::new(author, request.comment, request.force_without_majority);
+    let written = writer.write(&name, &change, &intent).await?;
+    Ok(written.answer(&note))
+}
+
+/// Handles `RotateSecretsKey`.
+pub async fn rotate_key(
+    writer: &CertificateWriter,
+    request: Request<v1::RotateSecretsKeyRequest>,
+) -> Answer<v1::WriteCertificateResponse> {
+    let (note, author, request) = received(request)?;
+    let intent = Intent::new(author, request.comment, request.force_without_majority);
+    let written = writer.rotate_key(&intent).await?;
+    Ok(written.answer(&note))
+}
+
+/// Finds the users of certificates. That renders the spec, so it needs a permit.
+async fn uses<T>(
+    writer: &CertificateWriter,
+    permits: &Permits,
+    request: &Request<T>,
+) -> Result<Uses, Status> {
+    let _permit = permits.for_check(caller(request)?).await?;
+    Ok(Uses::of(&writer.renderer))
+}
+
+/// The fleet's certificates as this node holds them, by name.
+pub fn bundles(fleet: &Fleet) -> Result<Vec<(CertificateName, ReadBundle)>, Failure> {
+    let secrets = fleet.secrets.open().map_err(Failure::from)?;
+    let all = secrets.iter();
+    Ok(all.map(|(name, pem)| (name.clone(), read(pem))).collect())
+}
+
+/// The certificates that HAProxy shows and the fleet does not keep.
+fn files(served: &ServedCertificates) -> Vec<v1::CertificateInfo> {
+    let served = served.borrow().clone();
+    let files = served.iter().filter(|one| !one.is_fleets);
+    let seconds = |at: Option<jiff::Timestamp>| Some(timestamp(at?.as_millisecond()));
+    let files = files.map(|one| v1::CertificateInfo {
+        name: one.name.clone(),
+        certificate: Some(v1::TrafficCertificate {
+            names: one.names.clone(),
+            not_before: seconds(one.not_before),
+            not_after: seconds(one.not_after),
+            ..v1::TrafficCertificate::default()
+        }),
+        ..v1::CertificateInfo::default()
+    });
+    files.collect()
+}
+
+fn read(pem: &Confidential) -> ReadBundle {
+    Bundle::read([pem.expose()]).map_err(|error| error.to_string())
+}
+
+fn info(name: &CertificateName, bundle: ReadBundle, uses: &Uses) -> v1::CertificateInfo {
+    let base = v1::CertificateInfo {
+        name: name.to_string(),
+        used_by: uses.of_certificate(name),
+        ..v1::CertificateInfo::default()
+    };
+    match bundle {
+        Ok(bundle) => v1::CertificateInfo {
+            certificate: Some(bundle.leaf().into()),
+            chain: bundle.chain().iter().map(Into::into).collect(),
+            ..base
+        },
+        Err(error) => v1::CertificateInfo { error, ..base },
+    }
+}

@@ -1,0 +1,109 @@
+//! Makes sources with what the agent's file says of how to reach them.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::Arc;
+
+use hafleet_aws::{AskEc2, ConnectEc2, Ec2Settings};
+use hafleet_discovery::dns::DnsSource;
+use hafleet_discovery::ec2::Ec2Source;
+use hafleet_discovery::etcd::{Etcd, EtcdSettings};
+use hafleet_discovery::file::FileSource;
+use hafleet_discovery::services::Certificates;
+use hafleet_discovery::{Launch, Query, Source, SourceError, SourceSettings};
+use hafleet_identity::Bundle;
+use hafleet_model::Stamp;
+use hafleet_model::secrets::{CertificateName, Confidential};
+use hafleet_state::SecretStore;
+use parking_lot::Mutex;
+
+/// This agent's way to all sources.
+pub struct Launcher {
+    ec2: Arc<dyn AskEc2>,
+    etcd: Etcd,
+    certificates: Arc<FleetCertificates>,
+}
+
+impl Launcher {
+    /// Creates the launcher with this agent's credentials.
+    pub fn new(ec2: ConnectEc2, etcd: EtcdSettings, certificates: SecretStore) -> Self {
+        Self {
+            ec2: ec2(Ec2Settings::default()),
+            etcd: Etcd::new(etcd),
+            certificates: Arc::new(FleetCertificates::new(certificates)),
+        }
+    }
+}
+
+impl Launch for Launcher {
+    fn source(
+        &self,
+        query: &Query,
+        settings: SourceSettings,
+    ) -> Result<Box<dyn Source>, SourceError> {
+        Ok(match query {
+            Query::Ec2(query) => {
+                let client = Arc::clone(&self.ec2);
+                Box::new(Ec2Source::new(client, query.clone(), settings))
+            }
+            Query::Dns(query) => Box::new(DnsSource::new(query.clone(), settings)),
+            Query::Etcd(query) => self.etcd.servers(query, settings),
+            Query::Services(query) => {
+                let certificates = Arc::clone(&self.certificates);
+                self.etcd.services(query, settings, certificates)
+            }
+            Query::File(path) => Box::new(FileSource::new(path, settings)),
+            Query::Docker => {
+                return Err(SourceError::Unconfigured {
+                    what: query.to_string(),
+                    why: "every node publishes its own containers, and nobody asks for them"
+                        .to_owned(),
+                });
+            }
+        })
+    }
+}
+
+/// The fleet's certificates as sources ask for them.
+struct FleetCertificates {
+    cache: SecretStore,
+    /// The names in the secrets of this revision.
+    names: Mutex<(Option<Stamp>, BTreeSet<CertificateName>)>,
+}
+
+impl FleetCertificates {
+    fn new(cache: SecretStore) -> Self {
+        Self {
+            cache,
+            names: Mutex::default(),
+        }
+    }
+}
+
+impl fmt::Debug for FleetCertificates {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FleetCertificates").finish_non_exhaustive()
+    }
+}
+
+impl Certificates for FleetCertificates {
+    fn read(&self, pem: &Confidential) -> Result<Confidential, String> {
+        let bundle = Bundle::read([pem.expose()]).map_err(|error| error.to_string())?;
+        let timely = bundle.check_time(jiff::Timestamp::now());
+        timely.map_err(|error| error.to_string())?;
+        Ok(bundle.pem().clone())
+    }
+
+    fn has(&self, name: &CertificateName) -> bool {
+        let mut names = self.names.lock();
+        let document = self.cache.document();
+        let stamp = document.as_ref().map(|document| document.stamp());
+        if names.0 != stamp {
+            let Ok(held) = self.cache.vault.read(document.as_deref()) else {
+                return false;
+            };
+            *names = (stamp, held.iter().map(|(name, _)| name.clone()).collect());
+        }
+        names.1.contains(name)
+    }
+}

@@ -1,0 +1,12 @@
+//! Service discovery. `hafleet-discovery` implements the sources and decides which results to trust.
+//!
+//! The leader's [`controller`] polls the sources and writes the endpoints. Every node with a Docker engine reports its [`containers`].
+
+pub mod container_messages;
+pub mod containers;
+pub mod controller;
+pub mod launcher;
+pub mod requests;
+pub mod rpc;
+mod status;
+mod term_state;

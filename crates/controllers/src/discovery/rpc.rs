@@ -1,0 +1,99 @@
+//! Where servers come from: what callers are told of it, and what they let through; all of it is the leader's.
+
+use std::time::Duration;
+
+use hafleet_api::call::{Answer, author, calling_node, note, required};
+use hafleet_api::{Failure, v1};
+use hafleet_state::Fleet;
+use tonic::{Request, Response};
+
+use super::container_messages::answer_of;
+use super::requests::{Confirmed, DiscoveryHandle, Request as Asked, Unconfirmed};
+use crate::task_handle::has_just_begun;
+
+/// How long a confirmation may take to be written.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Handles `ListSources`.
+pub async fn list(
+    fleet: &Fleet,
+    discovery: &DiscoveryHandle,
+    _: Request<v1::ListSourcesRequest>,
+) -> Answer<v1::ListSourcesResponse> {
+    fleet.expect_leader()?;
+    let sources = discovery.status().ok_or_else(has_just_begun)?;
+    let newest = fleet.endpoints.document();
+    Ok(Response::new(v1::ListSourcesResponse {
+        endpoints: newest.map(|document| document.header().clone().into()),
+        ..sources
+    }))
+}
+
+/// Lets through what is held back of a backend's servers.
+pub async fn confirm(
+    fleet: &Fleet,
+    discovery: &DiscoveryHandle,
+    request: Request<v1::ConfirmEndpointsRequest>,
+) -> Answer<v1::ConfirmEndpointsResponse> {
+    let author = author(&request)?;
+    note(&request).about(request.get_ref().backend.as_str());
+    let backend: String = required("backend", &request.get_ref().backend)?;
+    fleet.expect_leader()?;
+    let expected = request.into_inner().expected;
+    let confirm = discovery.confirm(backend.clone(), expected, author);
+    let confirmed = tokio::time::timeout(CONFIRM_TIMEOUT, confirm).await;
+    let late = |_| {
+        let words = "it takes long to write; `hafleet sources` tells whether it is done";
+        Failure::TimedOut(words.to_owned())
+    };
+    let confirmed = confirmed.map_err(late)?.map_err(|error| match error {
+        Unconfirmed::NotLeading => has_just_begun(),
+        Unconfirmed::UnknownBackend { known } => unknown(&backend, &known),
+        Unconfirmed::Changed { going } => Failure::InvalidArgument {
+            field: "expected",
+            problem: format!(
+                "{going} servers of {backend} would go now, and not these: look at `hafleet sources` again"
+            ),
+        },
+        Unconfirmed::Unwritten(reason) => Failure::Internal(reason),
+    });
+    let Confirmed { gone, header } = confirmed?;
+    Ok(Response::new(v1::ConfirmEndpointsResponse {
+        gone,
+        endpoints: header.map(Into::into),
+    }))
+}
+
+/// Takes what the Docker engine of the node that calls has.
+pub async fn publish(
+    fleet: &Fleet,
+    discovery: &DiscoveryHandle,
+    request: Request<v1::PublishFoundRequest>,
+) -> Answer<v1::PublishFoundResponse> {
+    let node = calling_node(&request)?;
+    let said = request.into_inner().said.ok_or(Failure::InvalidArgument {
+        field: "said",
+        problem: "it is missing".into(),
+    })?;
+    fleet.expect_leader()?;
+    let result = answer_of(said, node.as_str()).map_err(|error| Failure::InvalidArgument {
+        field: "found",
+        problem: error.to_string(),
+    })?;
+    discovery.ask(Asked::Publish { node, result });
+    Ok(Response::new(v1::PublishFoundResponse {}))
+}
+
+fn unknown(backend: &str, known: &[String]) -> Failure {
+    let problem = match known {
+        [] => format!("{backend:?} has no sources; no backend of the spec has"),
+        known => format!(
+            "{backend:?} has no sources; these have: {}",
+            known.join(", ")
+        ),
+    };
+    Failure::InvalidArgument {
+        field: "backend",
+        problem,
+    }
+}

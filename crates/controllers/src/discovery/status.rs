@@ -1,0 +1,182 @@
+//! How the engine and the sources stand, as messages of the wire.
+
+use std::collections::BTreeMap;
+
+use hafleet_api::convert::timestamp;
+use hafleet_api::v1;
+use hafleet_discovery::guard::{Held, Reason};
+use hafleet_discovery::{BackendState, BackendStatus, SourceStatus, Status};
+use hafleet_haproxy::elb::places::{Misplaced, PlaceFault};
+use hafleet_kit::abridged;
+use hafleet_model::report::MachineTrouble;
+use tokio::time::Instant;
+
+use super::container_messages::left_out;
+
+/// What `hafleet sources` shows.
+pub(super) fn sources_of(status: Status) -> v1::ListSourcesResponse {
+    let clock = Clock::now();
+    let backends = status.backends.into_iter();
+    v1::ListSourcesResponse {
+        leader: String::new(),
+        endpoints: None,
+        sources: status
+            .sources
+            .into_iter()
+            .map(|source| clock.source(source))
+            .collect(),
+        backends: backends.map(backend).collect(),
+    }
+}
+
+/// Turns moments of this process into the time of day.
+struct Clock {
+    now: Instant,
+    now_ms: i64,
+}
+
+impl Clock {
+    fn now() -> Self {
+        Self {
+            now: Instant::now(),
+            now_ms: jiff::Timestamp::now().as_millisecond(),
+        }
+    }
+
+    fn at(&self, moment: Instant) -> pbjson_types::Timestamp {
+        let ago = self.now.saturating_duration_since(moment).as_millis();
+        timestamp(
+            self.now_ms
+                .saturating_sub(i64::try_from(ago).unwrap_or(i64::MAX)),
+        )
+    }
+
+    fn source(&self, source: SourceStatus) -> v1::SourceStatus {
+        let node_id = match source.kind {
+            "docker" => source.name.trim_start_matches("docker ").to_owned(),
+            _ => String::new(),
+        };
+        let change = source.change.map(|change| v1::SourceChange {
+            at: Some(self.at(change.at)),
+            added: count(change.added),
+            removed: count(change.removed),
+            altered: count(change.altered),
+        });
+        let (failing_since, error) = source.error.unzip();
+        v1::SourceStatus {
+            query: source.name,
+            kind: source.kind.to_owned(),
+            backends: source.backends.into_iter().collect(),
+            node_id,
+            answered_at: source.answered.map(|at| self.at(at)),
+            found: count(source.found),
+            change,
+            error: error.map(|error| error.to_string()).unwrap_or_default(),
+            failing_since: failing_since.map(|since| self.at(since)),
+            left_out: source.left_out.into_iter().map(left_out).collect(),
+            warnings: source.warnings.into_iter().collect(),
+        }
+    }
+}
+
+fn backend(status: BackendStatus) -> v1::BackendStatus {
+    let (waiting, held) = match status.state {
+        BackendState::Followed => (String::new(), None),
+        BackendState::Waiting(sources) => {
+            let words = format!("no answer yet from {}", sources.join(", "));
+            (words, None)
+        }
+        BackendState::Held(held) => (String::new(), Some(held_back(held))),
+    };
+    v1::BackendStatus {
+        backend: status.name,
+        servers: count(status.servers),
+        waiting,
+        held,
+    }
+}
+
+fn held_back(held: Held<String>) -> v1::HeldBack {
+    let reason = match held.reason {
+        Reason::Empty => "all would go at once".to_owned(),
+        Reason::Shrink { going, of } => format!("{going} of {of} would go at once"),
+        Reason::Flapping => "they come and go".to_owned(),
+    };
+    v1::HeldBack {
+        reason,
+        going: held.going.into_iter().collect(),
+        seen: held.seen,
+        needed: held.needed,
+    }
+}
+
+fn count(number: usize) -> u32 {
+    u32::try_from(number).unwrap_or(u32::MAX)
+}
+
+/// What of the sources somebody should know.
+pub(crate) fn source_conditions(status: &Status) -> BTreeMap<MachineTrouble, String> {
+    let failing = || {
+        let sources = status.sources.iter();
+        sources.filter(|source| source.error.is_some())
+    };
+    let error = failing().next().and_then(|source| source.error.as_ref());
+    let sources = error.map(|(_, error)| {
+        let names = failing().map(|source| source.name.as_str());
+        format!("{}: {error}", abridged(names, 1))
+    });
+    let held = status
+        .backends
+        .iter()
+        .filter_map(|backend| match &backend.state {
+            BackendState::Held(held) => Some((backend.name.as_str(), held.going.len())),
+            BackendState::Followed | BackendState::Waiting(_) => None,
+        });
+    let held: Vec<_> = held.collect();
+    let going: usize = held.iter().map(|(_, going)| going).sum();
+    let held = (!held.is_empty()).then(|| {
+        let names = abridged(held.iter().map(|(name, _)| *name), 1);
+        format!("{names}: {going} would go at once")
+    });
+    let kinds = [
+        (MachineTrouble::Sources, sources),
+        (MachineTrouble::Held, held),
+    ];
+    let kinds = kinds.into_iter();
+    kinds
+        .filter_map(|(kind, words)| Some((kind, words?)))
+        .collect()
+}
+
+/// What of the places of servers somebody should know: of those that sources have, and of instances of load balancers.
+pub(crate) fn address_conditions(
+    status: &Status,
+    misplaced: &[Misplaced],
+) -> BTreeMap<MachineTrouble, String> {
+    let mut found = BTreeMap::<_, Vec<_>>::new();
+    let of_sources = [
+        (MachineTrouble::Refused, &status.refused),
+        (MachineTrouble::Loopback, &status.on_loopback),
+    ];
+    for (kind, servers) in of_sources {
+        let words = servers
+            .iter()
+            .map(|server| (server.what.clone(), server.why.clone()));
+        found.entry(kind).or_default().extend(words);
+    }
+    for instance in misplaced {
+        let kind = match instance.fault {
+            PlaceFault::Loopback(_) => MachineTrouble::Loopback,
+            PlaceFault::Closed(_) | PlaceFault::Unknown => MachineTrouble::Refused,
+        };
+        let what = format!("{} of {}", instance.instance, instance.balancer);
+        let words = (what, instance.fault.to_string());
+        found.entry(kind).or_default().push(words);
+    }
+    let told = found.into_iter().filter_map(|(kind, servers)| {
+        let (_, why) = servers.first()?;
+        let names = abridged(servers.iter().map(|(what, _)| what.as_str()), 1);
+        Some((kind, format!("{names}: {why}")))
+    });
+    told.collect()
+}

@@ -1,0 +1,44 @@
+//! Keeps a binary that lacks a feature from leading a fleet whose spec needs that feature.
+
+use hafleet_state::{Features, Fleet};
+
+use super::resources::{Revisions, active_specs, revisions};
+
+/// Compares the fleet's spec and the canary spec with this binary's features.
+pub struct FeatureCheck {
+    features: Features,
+    fleet: Fleet,
+    /// The last result. Gossip triggers a check far more often than the documents change.
+    cached: Option<(Revisions, Option<String>)>,
+}
+
+impl FeatureCheck {
+    /// Creates the check for a binary with `features`.
+    pub fn new(features: Features, fleet: Fleet) -> Self {
+        Self {
+            features,
+            fleet,
+            cached: None,
+        }
+    }
+
+    /// Returns the reason why this binary must not lead, if a feature is missing.
+    pub(super) fn missing(&mut self) -> Option<String> {
+        if self.features.is_complete() {
+            return None;
+        }
+        let revisions = revisions(&self.fleet);
+        self.cached.take_if(|(cached, _)| *cached != revisions);
+        if self.cached.is_none() {
+            self.cached = Some((revisions, self.check()));
+        }
+        self.cached.as_ref()?.1.clone()
+    }
+
+    fn check(&self) -> Option<String> {
+        let mut loaded = active_specs(&self.fleet);
+        let findings = loaded.find_map(|loaded| self.features.check(&loaded).err())?;
+        let first = findings.0.first()?;
+        Some(format!("the spec {}", first.message))
+    }
+}

@@ -1,0 +1,146 @@
+//! The external resources that the spec requires the leader to access.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use hafleet_aws::InstanceQuery;
+use hafleet_cluster::{Liveness, View};
+use hafleet_discovery::Query;
+use hafleet_haproxy::elb;
+use hafleet_model::spec::{LoadedSpec, PublishedName};
+use hafleet_model::{Digest, DocumentKind, FleetName, Stamp};
+use hafleet_state::Fleet;
+
+/// The number of hexadecimal digits that identify a resource in gossip.
+const KEY_LEN: usize = 16;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ResourceKind {
+    /// An EC2 discovery source, named by its query.
+    Source,
+    /// A DNS zone, named as in the spec.
+    Zone,
+    /// All Elastic IPs of the spec. The name is empty.
+    ElasticIps,
+}
+
+/// Something outside the fleet to which nodes may have different access.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Resource {
+    pub(crate) kind: ResourceKind,
+    pub(crate) name: String,
+}
+
+impl Resource {
+    /// Returns the key of this resource in `NodeReport::access`.
+    pub(crate) fn key(&self) -> String {
+        let kind = match self.kind {
+            ResourceKind::Source => "source",
+            ResourceKind::Zone => "zone",
+            ResourceKind::ElasticIps => "elastic-ips",
+        };
+        let digest = Digest::of(format!("{kind} {}", self.name).as_bytes());
+        digest.to_string().chars().take(KEY_LEN).collect()
+    }
+}
+
+/// The request that tests whether this node can access a resource.
+#[derive(Debug, Clone)]
+pub(crate) enum Probe {
+    Source(InstanceQuery),
+    Zone(PublishedName),
+    ElasticIps(Vec<String>),
+}
+
+/// The revisions of the spec and of the overrides, which hold the canary spec.
+pub(crate) type Revisions = [Option<Stamp>; 2];
+
+pub(crate) fn revisions(fleet: &Fleet) -> Revisions {
+    let cluster = &fleet.cluster;
+    [DocumentKind::Spec, DocumentKind::Overrides].map(|kind| {
+        let newest = cluster.document(kind);
+        let newest = newest.borrow();
+        newest.as_ref().map(|document| document.stamp())
+    })
+}
+
+/// Returns the fleet's spec and the canary spec, if they exist.
+pub(crate) fn active_specs(fleet: &Fleet) -> impl Iterator<Item = Arc<LoadedSpec>> {
+    let canary = fleet.rollout();
+    let canary = canary.and_then(|(_, text)| fleet.specs.read_text(&text).ok());
+    fleet.specs.newest().into_iter().chain(canary)
+}
+
+/// The resources of the active specs, computed again only when the documents change.
+#[derive(Clone)]
+pub struct RequiredResources {
+    fleet: Fleet,
+    revisions: Revisions,
+    probes: BTreeMap<Resource, Probe>,
+}
+
+impl RequiredResources {
+    /// Follows the specs of `fleet`.
+    pub fn new(fleet: Fleet) -> Self {
+        Self {
+            fleet,
+            revisions: Revisions::default(),
+            probes: BTreeMap::new(),
+        }
+    }
+
+    pub(crate) fn current(&mut self) -> &BTreeMap<Resource, Probe> {
+        let revisions = revisions(&self.fleet);
+        if self.revisions != revisions {
+            self.revisions = revisions;
+            let specs = active_specs(&self.fleet);
+            self.probes = specs
+                .flat_map(|spec| probes(&spec, &self.fleet.name))
+                .collect();
+        }
+        &self.probes
+    }
+}
+
+fn probes(loaded: &LoadedSpec, fleet: &FleetName) -> Vec<(Resource, Probe)> {
+    let spec = elb::expanded(&loaded.spec);
+    let mut probes = Vec::new();
+    let mut add = |kind, name, probe| probes.push((Resource { kind, name }, probe));
+    for backend in &spec.backends {
+        for source in &backend.sources {
+            let query = Query::of(source, &backend.name, &spec, fleet.as_str());
+            let name = query.to_string();
+            if let Query::Ec2(query) = query {
+                add(ResourceKind::Source, name, Probe::Source(query));
+            }
+        }
+    }
+    for record in &spec.dns.records {
+        add(
+            ResourceKind::Zone,
+            record.zone.clone(),
+            Probe::Zone(record.clone()),
+        );
+    }
+    let addresses: Vec<_> = spec.elastic_ips().map(str::to_owned).collect();
+    if !addresses.is_empty() {
+        add(
+            ResourceKind::ElasticIps,
+            String::new(),
+            Probe::ElasticIps(addresses),
+        );
+    }
+    probes
+}
+
+/// Returns whether a node that may lead can access `resource`. An older agent does not probe, and is assumed to have access.
+pub(crate) fn is_accessible_to_peer(view: &View, resource: &Resource) -> bool {
+    let key = resource.key();
+    let peers = view.live_peers();
+    peers
+        .filter(|peer| peer.liveness == Liveness::Live && peer.report.unfit.is_none())
+        .any(|peer| {
+            let access = peer.report.access.as_ref();
+            access.is_none_or(|access| access.get(&key) == Some(&true))
+        })
+}

@@ -1,0 +1,27 @@
+//! The EC2 instance of a node.
+
+use hafleet_model::report::{InstanceName, NodeReport};
+
+/// The ID of an instance, and its region if known.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Ec2Instance {
+    pub(crate) region: Option<String>,
+    pub(crate) id: String,
+}
+
+impl Ec2Instance {
+    /// The instance of a node, if it says which, or is named like it.
+    pub(crate) fn of(report: &NodeReport) -> Option<Self> {
+        let id = report.id.as_str();
+        match &report.instance {
+            Some(instance) => Some(Self {
+                region: Some(instance.region.clone()),
+                id: instance.id.clone(),
+            }),
+            None => InstanceName::is_id(id).then(|| Self {
+                region: None,
+                id: id.to_owned(),
+            }),
+        }
+    }
+}

@@ -1,0 +1,29 @@
+//! The features of an agent. Each directory holds a feature's control loop (`controller`), RPC handlers (`rpc`) and status.
+//!
+//! The features are [`blocklist`], [`certificates`], [`discovery`], [`dns`], [`members`], [`overrides`], [`rate_limits`] and [`virtual_ip`].
+//! Their leader tasks share:
+//!
+//! - [`task_handle`]: the channel from RPC handlers to a task.
+//! - [`conditions`]: lasting faults, reported through gossip.
+//! - [`fitness`] and [`access_probe`]: the handover of leadership to a node that can do the work.
+#![cfg_attr(
+    test,
+    allow(
+        clippy::disallowed_methods,
+        reason = "tests have directories of their own"
+    )
+)]
+
+pub mod access_probe;
+pub mod blocklist;
+pub mod certificates;
+mod conditions;
+pub mod discovery;
+pub mod dns;
+pub mod fitness;
+mod instance;
+pub mod members;
+pub mod overrides;
+pub mod rate_limits;
+mod task_handle;
+pub mod virtual_ip;

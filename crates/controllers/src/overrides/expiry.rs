@@ -1,0 +1,233 @@
+//! The loop by which the leader takes what is over out of the overrides document.
+//!
+//! Nobody acts upon what is over in any case, so there is no hurry: a while is waited, so that what ends together is
+//! taken out together.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use hafleet_cluster::{View, WriteError};
+use hafleet_kit::abridged;
+use hafleet_model::{Document, DocumentKind, NodeId, Overrides, Term, with_causes};
+use hafleet_state::{
+    Author, Fleet, LeaderTask, Outcome, OverridesCache, OverridesUpdate, Pace, UpdateError, now_ms,
+    wait_until,
+};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+/// The loop sleeps until something is over; the timer is for when that turns out to be earlier.
+pub const PACE: Pace = Pace {
+    interval: Duration::from_secs(30),
+    first_pause: Duration::from_secs(5),
+    longest_pause: Duration::from_secs(60),
+};
+
+/// How long what is over stays in the document: for longer than clocks may be apart that count as equal.
+const LINGER: Duration = Duration::from_secs(3);
+
+/// How many are named in the history.
+const MAX_NAMED: usize = 10;
+
+/// Expiry, as the leader's work.
+pub struct ExpiryController {
+    node: NodeId,
+    cache: OverridesCache,
+
+    overrides: watch::Receiver<Option<Arc<Document>>>,
+    spec: watch::Receiver<Option<Arc<Document>>>,
+
+    /// When the next round is due.
+    due: Option<Instant>,
+    /// Since when there is another spec than the one beside which a candidate was to run.
+    replaced_since: Option<Instant>,
+}
+
+impl ExpiryController {
+    /// Creates the controller for the overrides of `fleet`.
+    pub fn new(fleet: &Fleet) -> Self {
+        Self {
+            node: fleet.node.clone(),
+            cache: fleet.overrides.clone(),
+            overrides: fleet.cluster.document(DocumentKind::Overrides),
+            spec: fleet.cluster.document(DocumentKind::Spec),
+
+            due: None,
+            replaced_since: None,
+        }
+    }
+
+    /// When what ends next is taken out.
+    fn next_due(&self) -> Option<Instant> {
+        let newest = self.cache.newest();
+        let next = newest
+            .value
+            .next_expiry()
+            .and_then(|ms| newest.clock.moment(ms));
+        let ends = [next, self.replaced_since];
+        ends.into_iter().flatten().min()?.checked_add(LINGER)
+    }
+}
+
+impl LeaderTask for ExpiryController {
+    const NAME: &'static str = "expiry";
+    const CATCH_UP: Option<Duration> = None;
+
+    async fn changed(&mut self) {
+        tokio::select! {
+            () = wait_until(self.due) => {}
+            Ok(()) = self.overrides.changed() => {}
+            Ok(()) = self.spec.changed() => {}
+            else => std::future::pending().await,
+        }
+    }
+
+    fn observe(&mut self, _: &View) {
+        self.overrides.mark_unchanged();
+        let spec = self.spec.borrow_and_update().clone();
+        let replaced = replaced(&self.cache.newest().value, spec.as_deref());
+        let since = self.replaced_since.unwrap_or_else(Instant::now);
+        self.replaced_since = replaced.map(|_| since);
+        self.due = None;
+    }
+
+    async fn lead(&mut self, _: Term, _: &View) -> Outcome {
+        let spec = self.spec.borrow().clone();
+        let due = self.next_due();
+        if due.is_none_or(|due| due > Instant::now()) {
+            self.due = due;
+            return Outcome::Done;
+        }
+        let author = format!("{} (expiry)", self.node);
+        let change = |stored: &Overrides| -> Result<Option<OverridesUpdate>, UpdateError> {
+            Ok(without_what_is_over(stored, spec.as_deref()))
+        };
+        let rewritten = self.cache.rewrite(Author::named(&author), change);
+        match rewritten.await {
+            Ok(_) => {
+                self.replaced_since = None;
+                self.due = self.next_due();
+                Outcome::Done
+            }
+            Err(UpdateError::Write(WriteError::NotLeader { .. } | WriteError::Overtaken)) => {
+                Outcome::Inert("another node has begun to lead")
+            }
+            Err(error) => Outcome::Failed(with_causes(&error)),
+        }
+    }
+}
+
+/// Why the candidate in `overrides` holds beside no spec any more, where `spec` is the newest; none while it does, or there is
+/// none.
+fn replaced(overrides: &Overrides, spec: Option<&Document>) -> Option<String> {
+    let (rollout, spec) = (overrides.rollout.as_ref()?, spec?);
+    let header = spec.header();
+    let is_beside = rollout.change_of(header.stamp.digest).is_some();
+    let is_in_hand = is_beside || rollout.has_become(header.stamp);
+    let (revision, author) = (header.stamp.revision, &header.author);
+    (!is_in_hand).then(|| format!("{author} wrote spec {revision}"))
+}
+
+/// `stored` without what is over, where `spec` is the newest; none when nothing is.
+fn without_what_is_over(stored: &Overrides, spec: Option<&Document>) -> Option<OverridesUpdate> {
+    let now_ms = now_ms();
+    let nodes = stored.nodes.iter();
+    let nodes = nodes.filter(|(_, drain)| !drain.provenance.holds(now_ms));
+    let servers = stored.servers.iter();
+    let servers = servers.filter(|(_, server)| !server.provenance.holds(now_ms));
+    let rollout = stored.rollout.as_ref();
+    let replaced = replaced(stored, spec);
+    let rollout = rollout.filter(|rollout| replaced.is_some() || !rollout.provenance.holds(now_ms));
+    let over = nodes
+        .map(|(node, _)| node.to_string())
+        .chain(servers.map(|(path, _)| path.to_string()))
+        .chain(rollout.map(|rollout| format!("what {} tried", rollout.provenance.author)));
+    let over: Vec<_> = over.collect();
+    if over.is_empty() {
+        return None;
+    }
+    let comment = format!("over: {}", abridged(over, MAX_NAMED));
+    let mut overrides = stored.clone();
+    let spec = spec.map(|spec| spec.stamp().digest);
+    match rollout {
+        Some(rollout) if spec.is_some_and(|spec| rollout.makes(spec)) => overrides.drop_rollout(),
+        Some(_) => overrides.take_back(
+            replaced.unwrap_or_else(|| "its time was over".to_owned()),
+            now_ms,
+        ),
+        None => {}
+    }
+    Some(OverridesUpdate::new(overrides.holding(now_ms), comment))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hafleet_model::rollout::Rollout;
+
+    #[test]
+    fn only_what_is_over_is_taken_out_and_it_is_named() {
+        let later = now_ms() + 3_600_000;
+        let body = format!(
+            r#"{{"version":1,"nodes":{{"n1":{{"author":"ada","since_ms":1,"until_ms":2}}}},"servers":{{
+                "app/s1":{{"state":"maint","author":"ada","since_ms":1,"until_ms":2}},
+                "app/s2":{{"state":"drain","author":"ada","since_ms":1,"until_ms":{later}}}}}}}"#
+        );
+        let stored = Overrides::parse(&body).unwrap();
+        let rewrite = without_what_is_over(&stored, None).unwrap();
+        assert_eq!(rewrite.comment, "over: n1, app/s1");
+        assert!(rewrite.overrides.nodes.is_empty());
+        assert_eq!(rewrite.overrides.servers.len(), 1);
+        assert!(without_what_is_over(&rewrite.overrides, None).is_none());
+    }
+
+    #[test]
+    fn another_spec_and_the_end_take_a_candidate_back() {
+        let spec = |text: &str| {
+            let header = hafleet_model::Header {
+                kind: DocumentKind::Spec,
+                stamp: hafleet_model::Stamp {
+                    revision: "3.18".parse().unwrap(),
+                    digest: hafleet_model::Digest::of(text.as_bytes()),
+                },
+                parent: None,
+                author: "bob (admin)".into(),
+                comment: String::new(),
+                written_at_ms: 0,
+                origin: None,
+                kept: Vec::new(),
+            };
+            Document::new(header, text).unwrap()
+        };
+        let stored = |until_ms| Overrides {
+            rollout: Some(Arc::new(Rollout {
+                changes: vec![hafleet_model::rollout::Change::between("a", "b")],
+                given: hafleet_model::Digest::of(b"b"),
+                nodes: [NodeId::new("lb3").unwrap()].into(),
+                plan: None,
+                provenance: hafleet_model::overrides::Provenance {
+                    author: "ada (admin)".into(),
+                    comment: String::new(),
+                    since_ms: 1,
+                    until_ms: Some(until_ms),
+                },
+            })),
+            ..Overrides::default()
+        };
+        let later = now_ms() + 3_600_000;
+        let after = |until_ms, text| {
+            let rewrite = without_what_is_over(&stored(until_ms), Some(&spec(text)))?;
+            assert_eq!(rewrite.comment, "over: what ada (admin) tried");
+            assert_eq!(rewrite.overrides.rollout, None);
+            Some(rewrite.overrides.tried.map(|tried| tried.reason))
+        };
+        assert_eq!(after(later, "a"), None);
+        assert_eq!(after(2, "a").unwrap().unwrap(), "its time was over");
+        assert_eq!(
+            after(later, "c").unwrap().unwrap(),
+            "bob (admin) wrote spec 3.18"
+        );
+        // It was promoted.
+        assert_eq!(after(later, "b"), Some(None));
+    }
+}

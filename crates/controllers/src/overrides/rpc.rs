@@ -1,0 +1,256 @@
+//! What operators do by hand: what callers are told of it, and what they ask.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use hafleet_api::call::{Answer, received};
+use hafleet_api::convert::timestamp;
+use hafleet_api::gate::Note;
+use hafleet_api::overrides::{OverrideChange, OverrideWrite, state_message};
+use hafleet_api::relay::OwnClient;
+use hafleet_api::v1::admin_server::Admin;
+use hafleet_api::{Failure, v1};
+use hafleet_cluster::Member;
+use hafleet_dataplane::{LocalNode, SpecOrigin};
+use hafleet_model::overrides::{AdminState, NodeDrain, ServerOverride, ServerPath};
+use hafleet_model::{DocumentKind, NodeId, Overrides};
+use hafleet_state::{Author, Fleet, OverridesUpdate, Written, now_ms};
+use tonic::{Request, Response};
+
+use super::change;
+use super::targets::{Known, KnownNode, KnownServers};
+
+/// How long a node may take to say what it has.
+const LOOK: Duration = Duration::from_secs(2);
+
+/// Handles `ListOverrides`.
+pub async fn list(
+    local: &LocalNode,
+    _: Request<v1::ListOverridesRequest>,
+) -> Answer<v1::ListOverridesResponse> {
+    let overrides = local.fleet.overrides.holding();
+    let servers = known_servers(local);
+    let header = local.fleet.overrides.document();
+    let node = |(id, drain): (NodeId, NodeDrain)| {
+        let without_effect =
+            (!local.fleet.is_known(&id)).then(|| "there is no such node".to_owned());
+        v1::NodeOverride {
+            node_id: id.to_string(),
+            provenance: Some(drain.provenance.into()),
+            without_effect: without_effect.unwrap_or_default(),
+        }
+    };
+    let server = |(path, server): (ServerPath, ServerOverride)| v1::ServerOverride {
+        without_effect: servers.lack_of(&path).unwrap_or_default(),
+        backend: path.backend,
+        server: path.server,
+        state: server
+            .state
+            .map_or(v1::ServerState::Unspecified, state_message)
+            .into(),
+        weight: server.weight.map(u32::from),
+        provenance: Some(server.provenance.into()),
+    };
+    let conflicts = local
+        .fleet
+        .conflicts_of(DocumentKind::Overrides)
+        .into_iter();
+    Ok(Response::new(v1::ListOverridesResponse {
+        revision: header.map(|document| document.header().clone().into()),
+        nodes: overrides.nodes.into_iter().map(node).collect(),
+        servers: overrides.servers.into_iter().map(server).collect(),
+        conflicts: conflicts.map(Into::into).collect(),
+    }))
+}
+
+/// Handles `DrainNode`.
+pub async fn drain(
+    local: &LocalNode,
+    request: Request<v1::DrainNodeRequest>,
+) -> Answer<v1::WriteOverrideResponse> {
+    let (note, author, request) = received(request)?;
+    note.about(request.node_id.as_str());
+    write_override(local, OverrideWrite::drain(author, request)?, None, &note).await
+}
+
+/// Handles `UndrainNode`.
+pub async fn undrain(
+    local: &LocalNode,
+    request: Request<v1::UndrainNodeRequest>,
+) -> Answer<v1::WriteOverrideResponse> {
+    let (note, author, request) = received(request)?;
+    note.about(request.node_id.as_str());
+    write_override(local, OverrideWrite::undrain(author, request)?, None, &note).await
+}
+
+/// Handles `SetServerState`.
+pub async fn state<A: Admin>(
+    local: &LocalNode,
+    client: &OwnClient<A>,
+    request: Request<v1::SetServerStateRequest>,
+) -> Answer<v1::WriteOverrideResponse> {
+    let (note, author, request) = received(request)?;
+    note.about(format!("{}/{}", request.backend, request.server));
+    let write = OverrideWrite::state(author, request)?;
+    local.fleet.expect_leader()?;
+    let mut taken_out = None;
+    if let OverrideChange::State {
+        server,
+        state: AdminState::Ready,
+        ..
+    } = &write.change
+        && is_taken_out(&local.fleet, client, server).await
+    {
+        taken_out = Some(server.clone());
+    }
+    write_override(local, write, taken_out, &note).await
+}
+
+/// Handles `SetServerWeight`.
+pub async fn weight(
+    local: &LocalNode,
+    request: Request<v1::SetServerWeightRequest>,
+) -> Answer<v1::WriteOverrideResponse> {
+    let (note, author, request) = received(request)?;
+    note.about(format!("{}/{}", request.backend, request.server));
+    write_override(local, OverrideWrite::weight(author, request)?, None, &note).await
+}
+
+/// Handles `ForgetNode`.
+pub async fn forget(
+    local: &LocalNode,
+    request: Request<v1::ForgetNodeRequest>,
+) -> Answer<v1::WriteOverrideResponse> {
+    let (note, author, request) = received(request)?;
+    note.about(request.node_id.as_str());
+    write_override(local, OverrideWrite::forget(author, request)?, None, &note).await
+}
+
+/// Handles `DismissConflict`.
+pub async fn dismiss(
+    local: &LocalNode,
+    request: Request<v1::DismissConflictRequest>,
+) -> Answer<v1::WriteOverrideResponse> {
+    let (note, author, request) = received(request)?;
+    note.about(request.revision.as_str());
+    write_override(local, OverrideWrite::dismiss(author, request)?, None, &note).await
+}
+
+/// Does something by hand, or takes it back, where this node leads.
+pub(crate) async fn write_override(
+    local: &LocalNode,
+    write: OverrideWrite,
+    taken_out: Option<ServerPath>,
+    note: &Note,
+) -> Answer<v1::WriteOverrideResponse> {
+    local.fleet.expect_leader()?;
+    let intent = &write.intent;
+    let overrides = &local.fleet.overrides;
+    let changes_who_counts = matches!(
+        write.change,
+        OverrideChange::Forget { .. } | OverrideChange::Leave { .. }
+    );
+    if changes_who_counts && !intent.force && !overrides.is_settled(&intent.author).await {
+        let words = "no majority is known to have the last change by hand yet, and who counts changes one at a time; \
+                     nothing was written, try again";
+        return Err(Failure::TimedOut(words.to_owned()).into());
+    }
+    let known = Known {
+        taken_out,
+        ..known_things(local)
+    };
+    let rewrite = |stored: &Overrides| -> Result<Option<OverridesUpdate>, Failure> {
+        let now_ms = now_ms();
+        let holding = stored.clone().holding(now_ms);
+        change::rewrite(holding, &write, &known, now_ms)
+    };
+    let written = overrides.rewrite(Author::of(intent), rewrite);
+    if let Some(written) = written.await? {
+        let mut answer: Response<v1::WriteOverrideResponse> = Written::from(written).answer(note);
+        answer.get_mut().until = end_of(local, &write.change);
+        return Ok(answer);
+    }
+    let Some(current) = overrides.document() else {
+        let known_nodes = local.fleet.view().known_count();
+        return Ok(Response::new(v1::WriteOverrideResponse {
+            known_nodes: u32::try_from(known_nodes).unwrap_or(u32::MAX),
+            committed: true,
+            unchanged: true,
+            ..v1::WriteOverrideResponse::default()
+        }));
+    };
+    let written = Written::as_it_is(&local.fleet.cluster, &current, &intent.author);
+    Ok(written.await.answer(note))
+}
+
+/// When what was asked for is over.
+fn end_of(local: &LocalNode, change: &OverrideChange) -> Option<pbjson_types::Timestamp> {
+    let overrides = local.fleet.overrides.newest().value;
+    let provenance = match change {
+        // That it is back does not end, though the word of it does.
+        OverrideChange::State {
+            state: AdminState::Ready,
+            ..
+        } => None,
+        OverrideChange::Drain { node, .. } | OverrideChange::Undrain { node } => {
+            overrides.nodes.get(node).map(|drain| &drain.provenance)
+        }
+        OverrideChange::State { server, .. } | OverrideChange::Weight { server, .. } => {
+            let server = overrides.servers.get(server);
+            server.map(|server| &server.provenance)
+        }
+        OverrideChange::Forget { .. }
+        | OverrideChange::Leave { .. }
+        | OverrideChange::Dismiss { .. } => None,
+    };
+    provenance?.until_ms.map(timestamp)
+}
+
+fn known_things(local: &LocalNode) -> Known {
+    let view = local.fleet.view();
+    let node = |member: &Member| KnownNode {
+        id: member.report.id.clone(),
+        generation: member.report.generation,
+        is_live: member.liveness.is_live(),
+    };
+    let conflicts = DocumentKind::ALL.into_iter().flat_map(|kind| {
+        let conflicts = local.fleet.cluster.conflicts(kind);
+        let stamps = conflicts.iter();
+        let stamps = stamps.map(|conflict| (kind, conflict.header.stamp));
+        stamps.collect::<Vec<_>>()
+    });
+    Known {
+        nodes: view.members.iter().map(node).collect(),
+        servers: known_servers(local),
+        conflicts: conflicts.collect(),
+        taken_out: None,
+    }
+}
+
+/// Whether a live node keeps `server` out of service since somebody had taken it out before there was an agent.
+async fn is_taken_out<A: Admin>(fleet: &Fleet, client: &OwnClient<A>, server: &ServerPath) -> bool {
+    let server = server.to_string();
+    let nodes = fleet.others_with_haproxy().into_iter();
+    let asked = nodes.chain([fleet.node.clone()]).map(|node| async move {
+        let node_id = node.to_string();
+        let mut client = client.clone();
+        let answer = client.get_node(v1::GetNodeRequest { node_id });
+        let answer = tokio::time::timeout(LOOK, answer).await;
+        answer.ok()?.ok().map(Response::into_inner)
+    });
+    let details = join_all(asked).await;
+    let mut details = details.into_iter().flatten();
+    details.any(|detail| detail.taken_out.contains(&server))
+}
+
+/// The servers of the fleet's spec with what discovery found, as this node has them, those of a spec that is being tried, and those
+/// of a configuration of its own.
+fn known_servers(local: &LocalNode) -> KnownServers {
+    let own = local.local_config.newest();
+    let own = own.and_then(|own| local.renderer.read(own.spec(), SpecOrigin::Stored).ok());
+    let mut known = KnownServers::default();
+    for current in local.renderer.all_current().chain(own) {
+        known.add(KnownServers::of(current.rendered()));
+    }
+    known
+}

@@ -1,0 +1,4 @@
+//! Rate limits that count requests across the fleet.
+
+pub mod controller;
+pub mod rpc;

@@ -1,0 +1,57 @@
+//! Reads the state of the Elastic IPs from EC2.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures_util::future::try_join;
+use hafleet_aws::{MoveElasticIps, SourceError};
+use hafleet_cluster::View;
+
+use super::plan::Reading;
+use crate::instance::Ec2Instance;
+
+/// Returns the Elastic IPs with the allocation `ids`, and the private addresses of `instances`.
+pub(super) async fn read(
+    ec2: &dyn MoveElasticIps,
+    instances: Vec<Ec2Instance>,
+    ids: &BTreeSet<String>,
+) -> Result<Reading, SourceError> {
+    let mut regions: BTreeMap<Option<String>, BTreeSet<String>> = BTreeMap::new();
+    for instance in instances {
+        regions
+            .entry(instance.region)
+            .or_default()
+            .insert(instance.id);
+    }
+    let mut reading = Reading::default();
+    for (region, instances) in &regions {
+        let region = region.as_deref();
+        let (addresses, places) = try_join(
+            ec2.elastic_ips(region, ids),
+            ec2.private_addresses(region, instances),
+        )
+        .await?;
+        let addresses = addresses.into_iter();
+        reading
+            .addresses
+            .extend(addresses.map(|address| (address.id.clone(), address)));
+        reading.places.extend(places);
+    }
+    Ok(reading)
+}
+
+/// Checks with dry runs that this node may move the Elastic IPs with the allocation `ids`.
+pub(crate) async fn check_access(
+    ec2: &dyn MoveElasticIps,
+    view: &View,
+    ids: &BTreeSet<String>,
+) -> Result<(), SourceError> {
+    let instances = view
+        .members
+        .iter()
+        .filter_map(|member| Ec2Instance::of(&member.report));
+    let reading = read(ec2, instances.collect(), ids).await?;
+    match reading.sample_move() {
+        Some((address, target)) => ec2.may_move(address, target).await,
+        None => Ok(()),
+    }
+}

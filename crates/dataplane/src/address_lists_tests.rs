@@ -1,0 +1,152 @@
+use hafleet_model::spec;
+
+use super::*;
+
+/// Writes a list of `networks` addresses, with a modification time over a minute ago.
+fn write(path: &Path, networks: u8) {
+    let lines = (0..networks).map(|last| format!("192.0.2.{last}\n"));
+    fs::write(path, lines.collect::<String>()).unwrap();
+    let file = fs::File::options().write(true).open(path).unwrap();
+    let then = SystemTime::now() - Duration::from_secs(60 + u64::from(networks));
+    file.set_modified(then).unwrap();
+}
+
+#[test]
+fn broken_file_keeps_the_old_list_across_restarts_until_approved() {
+    let home = tempfile::tempdir().unwrap();
+    let path = home.path().join("feed.txt");
+    let text = format!(
+        "version: 1\nfrontends: [{{name: web, binds: [{{port: 80}}], access: [{{deny_file: {}}}], default_backend: app}}]\nbackends: [{{name: app}}]\n",
+        path.display()
+    );
+    let spec = spec::load(&text).unwrap().spec;
+    let networks = |lists: &ListsCache| {
+        let current = lists.current(&spec);
+        current.values().next().map(|text| text.lines().count())
+    };
+    let held = |lists: &ListsCache| lists.troubles(None)[0].1.clone();
+    let lists = ListsCache::new(home.path(), LockoutGuard::default);
+    assert_eq!(networks(&lists), None, "HAProxy says what is wrong");
+    write(&path, 40);
+    assert_eq!((networks(&lists), held(&lists)), (Some(40), None));
+    lists.keep(&spec);
+    write(&path, 3);
+    assert_eq!(networks(&lists), Some(40));
+    assert!(held(&lists).unwrap().contains("has 3 networks, and had 40"));
+
+    let lists = ListsCache::new(home.path(), LockoutGuard::default);
+    assert_eq!(networks(&lists), Some(40), "after a restart");
+    fs::remove_file(&path).unwrap();
+    lists.approve(false);
+    assert_eq!(networks(&lists), Some(40), "there is nothing to take");
+    assert!(held(&lists).unwrap().contains("cannot be read"));
+    write(&path, 0);
+    assert_eq!(networks(&lists), Some(40));
+    lists.approve(false);
+    assert_eq!((networks(&lists), held(&lists)), (Some(0), None));
+
+    let mut brought = spec.clone();
+    lists.bring(&mut brought);
+    let name = brought.frontends[0].access[0].deny_file.clone().unwrap();
+    assert!(brought.files.contains_key(&name) && !name.contains('/'));
+    lists.keep(&Spec::default());
+    let left = fs::read_dir(home.path().join("lists")).unwrap();
+    assert_eq!(left.count(), 0);
+}
+
+/// A node with a spec that names one list in `field`.
+struct Node {
+    home: tempfile::TempDir,
+    spec: Spec,
+    lists: ListsCache,
+    writes: u64,
+}
+
+impl Node {
+    fn new(field: &str) -> Self {
+        let home = tempfile::tempdir().unwrap();
+        let text = format!(
+            "version: 1\nfrontends: [{{name: web, binds: [{{port: 80}}], access: [{{{field}: {}/list}}], default_backend: app}}]\nbackends: [{{name: app}}]\n",
+            home.path().display()
+        );
+        Self {
+            spec: spec::load(&text).unwrap().spec,
+            lists: ListsCache::new(home.path(), LockoutGuard::default),
+            home,
+            writes: 0,
+        }
+    }
+
+    fn write(&mut self, content: &str) {
+        let path = self.home.path().join("list");
+        fs::write(&path, content).unwrap();
+        self.writes += 1;
+        let file = fs::File::options().write(true).open(path).unwrap();
+        let then = SystemTime::now() - Duration::from_secs(100 - self.writes);
+        file.set_modified(then).unwrap();
+    }
+
+    /// Returns what HAProxy gets.
+    fn apply(&self) -> String {
+        let current = self.lists.current(&self.spec);
+        self.lists.keep(&self.spec);
+        current.values().next().unwrap().to_string()
+    }
+
+    fn restart(&mut self) {
+        self.lists = ListsCache::new(self.home.path(), LockoutGuard::default);
+    }
+
+    fn problems(&self) -> String {
+        let troubles = self.lists.troubles(None).into_iter();
+        troubles.filter_map(|(_, text)| text).collect()
+    }
+}
+
+#[test]
+fn new_lockout_entry_is_skipped_until_forced() {
+    let mut node = Node::new("deny_file");
+    node.write("192.0.2.1\n");
+    node.apply();
+    node.write("192.0.2.2\n0.0.0.0/0\n");
+    assert_eq!(node.apply(), "192.0.2.2\n");
+    assert!(node.problems().contains("line 2 (0.0.0.0/0) is skipped"));
+    node.restart();
+    node.apply();
+    node.lists.approve(false);
+    assert_eq!(node.apply(), "192.0.2.2\n");
+    node.lists.approve(true);
+    assert_eq!(node.apply(), "192.0.2.2\n0.0.0.0/0\n");
+    node.write("192.0.2.3\n0.0.0.0/0\n");
+    assert_eq!(node.apply(), "192.0.2.3\n0.0.0.0/0\n");
+}
+
+#[test]
+fn upgrade_keeps_the_denied_addresses() {
+    let mut node = Node::new("deny_file");
+    // What 0.3.0 kept of the file below.
+    let before = "192.0.2.8\n0.0.0.0/0\n";
+    node.write(before);
+    node.apply();
+    let file = "192.0.2.8 - 192.0.2.15\n0.0.0.0/0\n";
+    node.write(file);
+    node.restart();
+    assert_eq!(node.apply(), before);
+    assert!(node.problems().contains("as before 0.4.0"));
+    node.write(file);
+    assert_eq!(node.apply(), before);
+    node.write(&format!("{file}192.0.2.99\n"));
+    assert_eq!(node.apply(), "192.0.2.8/29\n0.0.0.0/0\n192.0.2.99\n");
+}
+
+#[test]
+fn allow_list_may_shrink_but_not_lose_a_line() {
+    let mut node = Node::new("allow_file");
+    node.write("192.0.2.8-192.0.2.15 ; office\n");
+    assert_eq!(node.apply(), "192.0.2.8/29\n");
+    node.write("192.0.2.300\n");
+    assert_eq!(node.apply(), "192.0.2.8/29\n");
+    assert!(node.problems().contains("line 1 "));
+    node.write("");
+    assert_eq!((node.apply(), node.problems()), Default::default());
+}

@@ -1,0 +1,49 @@
+//! The data plane of an agent: from the fleet's documents to the local HAProxy.
+//!
+//! - [`Renderer`] combines a spec with endpoints, overrides, certificates and address lists. Plans, validation and the control loop all
+//!   use it, so they cannot disagree. [`RenderedSpec`] is its result for a proposed spec.
+//! - [`control_loop`] renders, plans, applies and reports. It runs the fleet's spec, a rollout's candidate or a [`LocalConfig`].
+//! - [`LocalNode`] holds what that loop shares with [`rpc`], status and metrics.
+#![cfg_attr(
+    test,
+    allow(
+        clippy::disallowed_methods,
+        reason = "tests have directories of their own"
+    )
+)]
+
+mod address_lists;
+mod canary;
+mod certificate_files;
+mod composer;
+pub mod control_loop;
+mod local_config;
+mod local_node;
+mod lockout;
+mod metrics;
+mod network;
+mod reloads;
+mod rendered_spec;
+mod renderer;
+mod report;
+pub mod resolver;
+pub mod rpc;
+mod server_overrides;
+mod shared_limits;
+mod vip_checks;
+
+pub use address_lists::ListsCache;
+pub use certificate_files::hold_certificates;
+pub use control_loop::{DataPlaneLoop, log_restart};
+pub use local_config::{LocalConfig, LocalConfigError, LocalConfigStore};
+pub use local_node::LocalNode;
+pub use network::{Networks, has_address, machine_addresses, source_for};
+pub use reloads::{ReloadLog, ReloadPace};
+pub use rendered_spec::{RenderedSpec, SpecOrigin};
+pub use renderer::Renderer;
+pub use report::{Runs, runs};
+pub use resolver::{ResolverLoop, agents};
+pub use vip_checks::owner;
+
+#[cfg(test)]
+mod fixture;

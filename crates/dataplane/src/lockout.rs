@@ -1,0 +1,153 @@
+//! The guard against blocks and deny lists that would lock out all clients, the fleet's nodes or a trusted proxy.
+
+use std::cell::LazyCell;
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use hafleet_cluster::View;
+use hafleet_model::spec::{Network, NetworkList};
+use hafleet_model::{NodeId, Spec};
+
+/// The shortest IPv4 and IPv6 prefixes that `hafleet block` accepts. A wider network is probably a typo.
+const WIDEST_BLOCK: (u8, u8) = (8, 32);
+/// The same for deny lists. Lists of countries and hijacked networks contain whole allocations, which can be much wider.
+const WIDEST_LIST_ENTRY: (u8, u8) = (4, 12);
+
+/// The addresses that must not be denied by accident.
+#[derive(Debug, Default)]
+pub struct LockoutGuard {
+    nodes: Vec<(NodeId, IpAddr)>,
+    /// The networks of `forwarded.trusted`, each with the name of its frontend.
+    trusted: Vec<(String, Network)>,
+}
+
+impl LockoutGuard {
+    pub(crate) fn new(view: &View, spec: Option<&Spec>) -> Self {
+        let nodes = view.members.iter().flat_map(|member| {
+            let report = &member.report;
+            let mut addresses = BTreeSet::from([report.address.ip(), report.data_address]);
+            addresses.extend(report.addresses.values().chain(&report.machine));
+            addresses
+                .into_iter()
+                .map(|address| (report.id.clone(), address))
+        });
+        let frontends = spec.iter().flat_map(|spec| &spec.frontends);
+        let trusted = frontends.flat_map(|frontend| {
+            let trusted = frontend.forwarded.iter().flat_map(|item| &item.trusted);
+            trusted.map(|network| (frontend.name.clone(), *network))
+        });
+        Self {
+            nodes: nodes.collect(),
+            trusted: trusted.collect(),
+        }
+    }
+
+    /// Returns why `network` should not be blocked at the request of a user who connects from `callers`.
+    pub fn objection_to_block(&self, network: Network, callers: &[IpAddr]) -> Option<String> {
+        let caller = callers
+            .iter()
+            .find(|caller| network.contains(caller.to_canonical()));
+        too_wide(network, WIDEST_BLOCK)
+            .or_else(|| caller.map(|caller| format!("you come from {caller}")))
+            .or_else(|| self.protected(network))
+    }
+
+    /// Parses the deny list `text`, and skips dangerous entries unless the `previous` version of the list has them too.
+    pub fn parse_deny_list(&self, text: &str, previous: &str) -> NetworkList {
+        let previous: LazyCell<BTreeSet<_>, _> =
+            LazyCell::new(|| NetworkList::first_words(previous).collect());
+        NetworkList::parse_guarded(text, |network| {
+            let objection = self.objection_to_entry(network)?;
+            (!previous.contains(&network)).then_some(objection)
+        })
+    }
+
+    /// Describes the first dangerous entry of the plain deny list `text`.
+    pub(crate) fn warning(&self, text: &str) -> Option<String> {
+        NetworkList::first_words(text).find_map(|network| {
+            let objection = self.objection_to_entry(network)?;
+            Some(format!("{network} is denied, although {objection}"))
+        })
+    }
+
+    fn objection_to_entry(&self, network: Network) -> Option<String> {
+        too_wide(network, WIDEST_LIST_ENTRY).or_else(|| self.protected(network))
+    }
+
+    fn protected(&self, network: Network) -> Option<String> {
+        if network.contains_all_of_ipv4() {
+            return Some("it contains all IPv4 clients".to_owned());
+        }
+        if let Some((node, address)) = self.nodes.iter().find(|(_, at)| network.contains(*at)) {
+            return Some(format!("{address} is the load balancer {node}"));
+        }
+        if network.address().is_loopback()
+            || network.contains(Ipv4Addr::LOCALHOST.into())
+            || network.contains(Ipv6Addr::LOCALHOST.into())
+        {
+            return Some("programs on the load balancers themselves connect from it".to_owned());
+        }
+        let (frontend, proxy) = self
+            .trusted
+            .iter()
+            .find(|(_, proxy)| proxy.overlaps(&network))?;
+        Some(format!(
+            "frontend {frontend} receives clients through proxies in {proxy} (`forwarded.trusted`)"
+        ))
+    }
+}
+
+fn too_wide(network: Network, (v4, v6): (u8, u8)) -> Option<String> {
+    let limit = if network.address().is_ipv4() { v4 } else { v6 };
+    network
+        .is_wider_than(v4, v6)
+        .then(|| format!("it is wider than /{limit}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn guard() -> LockoutGuard {
+        LockoutGuard {
+            nodes: vec![(NodeId::new("lb1").unwrap(), "192.0.2.11".parse().unwrap())],
+            trusted: vec![("web".to_owned(), "10.0.0.0/16".parse().unwrap())],
+        }
+    }
+
+    #[test]
+    fn block_spares_the_caller_the_nodes_and_trusted_proxies() {
+        let callers = ["198.51.100.9".parse().unwrap()];
+        let objection = |text: &str| guard().objection_to_block(text.parse().unwrap(), &callers);
+        for (network, reason) in [
+            ("198.51.100.0/24", "you come from 198.51.100.9"),
+            ("192.0.2.11", "load balancer lb1"),
+            ("::ffff:192.0.2.11", "load balancer lb1"),
+            ("127.0.0.0/8", "load balancers themselves"),
+            ("127.0.0.5", "load balancers themselves"),
+            ("::1", "load balancers themselves"),
+            ("::/64", "all IPv4 clients"),
+            ("::8000:0:0/81", "all IPv4 clients"),
+            ("10.0.3.0/24", "frontend web"),
+            ("10.0.0.0/8", "frontend web"),
+            ("0.0.0.0/0", "wider"),
+            ("2000::/3", "wider"),
+        ] {
+            assert!(objection(network).unwrap().contains(reason), "{network}");
+        }
+        assert_eq!(objection("203.0.113.0/24"), None);
+        assert_eq!(objection("2001:db8::/64"), None);
+    }
+
+    #[test]
+    fn deny_list_skips_only_new_lockouts() {
+        let feed = "128.0.0.0/1\n10.0.0.0/8\n2a0e:1000::/29\n192.0.2.0-192.0.2.99\n6.0.0.0/7\n";
+        let list = guard().parse_deny_list(feed, "10.0.0.0/8\n");
+        assert_eq!(list.text, "10.0.0.0/8\n2a0e:1000::/29\n6.0.0.0/7\n");
+        let problems = list.problems().unwrap();
+        assert!(
+            problems.contains("line 1 ") && problems.contains("line 4 "),
+            "{problems}"
+        );
+    }
+}

@@ -1,0 +1,101 @@
+//! The one path from the fleet's documents to an HAProxy configuration. Plans, validation and the control loop all use it.
+
+use std::path::Path;
+
+use hafleet_haproxy::elb::places::{self, Known};
+use hafleet_haproxy::{Inspector, Rendered};
+use hafleet_model::spec::{BindAddress, Findings, LoadedSpec};
+use hafleet_model::{Endpoints, Spec};
+use hafleet_state::Fleet;
+
+use crate::address_lists::ListsCache;
+use crate::certificate_files::CertificateFiles;
+use crate::lockout::LockoutGuard;
+use crate::resolver::HostResolver;
+use crate::server_overrides::ServerOverrides;
+use crate::shared_limits::SharedLimits;
+
+/// Renders specs for this node. Clones share all caches.
+#[derive(Clone)]
+pub struct Renderer {
+    /// The documents that are combined with a spec.
+    pub fleet: Fleet,
+    /// Read-only access to the local HAProxy.
+    pub inspector: Inspector,
+    /// The addresses of agents and of host names.
+    pub resolver: HostResolver,
+    /// The address lists in files on this node.
+    pub lists: ListsCache,
+    /// This node's share of fleet-wide limits.
+    pub shared_limits: SharedLimits,
+    /// The fleet's certificates as files for HAProxy.
+    pub certificates: CertificateFiles,
+    /// Whether wildcard binds use only the node's address, because other nodes run on this machine.
+    pub shares_machine: bool,
+    /// Whether this node runs no HAProxy.
+    pub is_witness: bool,
+}
+
+impl Renderer {
+    /// Creates the renderer of a load balancer that has its machine to itself.
+    pub fn new(fleet: Fleet, inspector: Inspector, data_dir: &Path) -> Self {
+        let guarded = fleet.clone();
+        let guard = move || {
+            let (view, newest) = (guarded.view(), guarded.specs.newest());
+            LockoutGuard::new(&view, newest.as_ref().map(|newest| &newest.spec))
+        };
+        Self {
+            resolver: HostResolver::new(&fleet.cluster, inspector.clone()),
+            lists: ListsCache::new(data_dir, guard),
+            shared_limits: SharedLimits::new(&fleet.cluster, fleet.overrides.clone()),
+            certificates: CertificateFiles::new(
+                fleet.secrets.clone(),
+                inspector.certificates().clone(),
+            ),
+            shares_machine: false,
+            is_witness: false,
+            fleet,
+            inspector,
+        }
+    }
+
+    /// `loaded` with the servers and services of `endpoints`, as far as their places are `known` to be no agent's.
+    pub(crate) fn with_endpoints(
+        &self,
+        loaded: &LoadedSpec,
+        endpoints: &Endpoints,
+        known: &Known,
+    ) -> Spec {
+        let zone = self.inspector.node().zone.as_deref();
+        let mut spec = places::compose(&loaded.spec, endpoints, zone, known);
+        if self.shares_machine {
+            let binds = spec.frontends.iter_mut();
+            let binds = binds.flat_map(|frontend| &mut frontend.binds);
+            binds
+                .filter(|bind| bind.address == BindAddress::Any)
+                .for_each(|bind| bind.address = BindAddress::Node);
+        }
+        spec
+    }
+
+    /// The configuration of `spec`, which `loaded` became with endpoints, and of what operators ask of its servers.
+    ///
+    /// # Errors
+    /// What cannot be rendered, and where it was written.
+    pub(crate) fn compose(
+        &self,
+        loaded: &LoadedSpec,
+        mut spec: Spec,
+        overrides: &ServerOverrides,
+    ) -> Result<Rendered, Findings> {
+        overrides.weigh(&mut spec);
+        self.shared_limits.divide(&mut spec);
+        self.lists.bring(&mut spec);
+        let mut rendered = self.inspector.render(spec).map_err(|error| {
+            let findings = error.0.0.into_iter().map(|finding| loaded.locate(finding));
+            Findings(findings.collect())
+        })?;
+        overrides.ask_states(&mut rendered);
+        Ok(rendered)
+    }
+}

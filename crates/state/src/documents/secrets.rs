@@ -1,0 +1,70 @@
+//! The secrets document: certificates, keys and ACME accounts, encrypted by the [`Vault`].
+
+use std::sync::Arc;
+
+use hafleet_cluster::Cluster;
+use hafleet_model::{Document, DocumentKind, Secrets, Stamp};
+use parking_lot::Mutex;
+
+use crate::replicated::{Content, Replicated};
+use crate::vault::{Vault, VaultError};
+
+/// The secrets as they are stored. They are not cached as [`Content`], because their key may arrive after them.
+#[derive(Clone, Default)]
+pub struct Sealed;
+
+impl Content for Sealed {
+    const KIND: DocumentKind = DocumentKind::Secrets;
+    const CONTENDED: &'static str =
+        "others change certificates at the same time; nothing was written, try again";
+
+    fn load(&mut self, _: &Document, _: &Cluster) {}
+}
+
+/// The fleet's secrets. Clones share the decrypted revision.
+#[derive(Clone)]
+pub struct SecretStore {
+    /// The encrypted document.
+    pub replicated: Replicated<Sealed>,
+    /// The keys to it.
+    pub vault: Vault,
+    opened: Arc<Mutex<Option<Opened>>>,
+}
+
+type Opened = (Stamp, Arc<Secrets>);
+
+impl SecretStore {
+    pub(crate) fn new(cluster: Cluster, vault: Vault) -> Self {
+        Self {
+            replicated: Replicated::new(cluster, Sealed),
+            vault,
+            opened: Arc::default(),
+        }
+    }
+
+    /// Returns the newest revision that this node has stored.
+    pub fn document(&self) -> Option<Arc<Document>> {
+        self.replicated.document()
+    }
+
+    /// Decrypts the newest revision.
+    pub fn open(&self) -> Result<Arc<Secrets>, VaultError> {
+        match self.document() {
+            Some(document) => self.read(&document),
+            None => Ok(Arc::default()),
+        }
+    }
+
+    /// What `document` says, which is opened once.
+    pub fn read(&self, document: &Document) -> Result<Arc<Secrets>, VaultError> {
+        let mut opened = self.opened.lock();
+        if let Some((stamp, secrets)) = &*opened
+            && *stamp == document.stamp()
+        {
+            return Ok(Arc::clone(secrets));
+        }
+        let secrets = Arc::new(self.vault.read(Some(document))?);
+        *opened = Some((document.stamp(), Arc::clone(&secrets)));
+        Ok(secrets)
+    }
+}

@@ -1,0 +1,117 @@
+//! Documents whose entries expire: the overrides and the blocklist. Their times count by a [`WriterClock`].
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use hafleet_cluster::Cluster;
+use hafleet_kit::file;
+use hafleet_model::{BodyError, Document, DocumentKind, Revision};
+
+use super::writer_clock::{Note, WriterClock};
+use crate::replicated::{Content, Replicated};
+use crate::time::now_ms;
+
+/// The body of a document whose entries expire.
+pub trait Expiring: Clone + Default {
+    /// See [`Content::KIND`].
+    const KIND: DocumentKind;
+    /// See [`Content::CONTENDED`].
+    const CONTENDED: &'static str;
+
+    /// Parses a document's body.
+    fn parse(body: &str) -> Result<Self, BodyError>;
+
+    /// Returns when the next entry expires, in milliseconds since 1970.
+    fn next_expiry(&self) -> Option<i64>;
+
+    /// Removes the entries that have expired at `now_ms`.
+    fn holding(self, now_ms: i64) -> Self;
+}
+
+/// One revision of such a document.
+#[derive(Debug, Clone, Default)]
+pub struct Timed<T> {
+    /// `None` before the first revision.
+    pub revision: Option<Revision>,
+    /// All entries, including expired ones.
+    pub value: Arc<T>,
+    /// The clock by which they expire.
+    pub clock: WriterClock,
+    /// The clock as the agent's previous run saved it.
+    saved: Option<Note>,
+}
+
+impl<T: Expiring> Timed<T> {
+    /// Returns the entries that have not expired.
+    pub fn holding(&self) -> T {
+        T::clone(&self.value).holding(self.clock.now_ms())
+    }
+}
+
+impl<T: Expiring> Content for Timed<T> {
+    const KIND: DocumentKind = T::KIND;
+    const CONTENDED: &'static str = T::CONTENDED;
+
+    fn load(&mut self, document: &Document, _: &Cluster) {
+        let (kind, revision) = (T::KIND.as_str(), document.revision());
+        let clock = WriterClock::of(document, self.saved.as_ref(), now_ms());
+        match T::parse(document.body()) {
+            Ok(value) => {
+                (self.revision, self.value) = (Some(revision), Arc::new(value));
+                (self.clock, self.saved) = (clock, None);
+            }
+            Err(error) => tracing::error!(%revision, %error, "the {kind} document is not used"),
+        }
+    }
+}
+
+impl<T: Expiring> Replicated<Timed<T>> {
+    /// Creates the cache with the clock that was saved in `data_dir`.
+    pub(crate) fn open(cluster: Cluster, data_dir: &Path) -> Self {
+        let saved = read_note(&clock_file(data_dir, T::KIND));
+        Self::new(
+            cluster,
+            Timed {
+                saved,
+                ..Timed::default()
+            },
+        )
+    }
+
+    /// Returns the entries of the newest revision that have not expired.
+    pub fn holding(&self) -> T {
+        self.newest().holding()
+    }
+
+    /// Tells how old the newest revision was when it arrived: the leader's clock shows `leader_ms`.
+    pub fn set_clock(&self, leader_ms: i64) {
+        self.cached().clock.set_by(leader_ms);
+    }
+
+    /// Saves the clock for the agent's next run, if an entry expires.
+    pub(crate) fn save_clock(&self, data_dir: &Path) -> io::Result<()> {
+        let (newest, path) = (self.newest(), clock_file(data_dir, T::KIND));
+        match newest.value.next_expiry().and(newest.clock.note(now_ms())) {
+            Some(note) => file::write(&path, &note.bytes(), file::PRIVATE),
+            None => Ok(()),
+        }
+    }
+}
+
+fn clock_file(data_dir: &Path, kind: DocumentKind) -> PathBuf {
+    data_dir.join(format!("{}-clock.json", kind.as_str()))
+}
+
+/// What was noted before this start. Without it, the leader's clock alone says how old a document is.
+fn read_note(path: &Path) -> Option<Note> {
+    let read = std::fs::read(path).and_then(|bytes| Ok(Note::read(&bytes)?));
+    match read {
+        Ok(note) => note,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+        Err(error) => {
+            tracing::warn!(%error, file = %path.display(), "how much time of it has passed is not known from before");
+            None
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! The check that all agents of a mixed-version fleet support a feature before the leader uses it.
+
+use hafleet_api::Failure;
+use hafleet_kit::occupy;
+use hafleet_model::report::Capability;
+use hafleet_model::spec::{self, Finding, MAX_SPEC_VALUES, needs_unlimited_aliases};
+
+use super::Fleet;
+
+impl Fleet {
+    /// Returns the nodes whose agent lacks `capability`. Unreachable members are included, because they may return.
+    pub fn nodes_without(&self, capability: Capability) -> Vec<String> {
+        let view = self.view();
+        let nodes = view
+            .members
+            .iter()
+            .filter(|member| member.is_counted || member.liveness.is_live());
+        let lacking = nodes.filter(|member| !member.report.supports(capability));
+        lacking.map(|member| member.report.id.to_string()).collect()
+    }
+
+    /// Fails unless all agents have `capability`.
+    pub fn require(&self, capability: Capability) -> Result<(), Failure> {
+        match self.nodes_without(capability).as_slice() {
+            [] => Ok(()),
+            nodes => Err(Failure::Outdated(nodes.join(", "))),
+        }
+    }
+
+    /// Fails unless all agents can parse the valid spec `text`. The text is examined only if an agent lacks a capability.
+    pub fn require_for_spec(&self, text: &str) -> Result<(), Failure> {
+        // The newest capability comes first, so that the error names all nodes that need an upgrade.
+        for &(capability, _) in Capability::SPEC_FIELDS.iter().rev() {
+            if let Err(outdated) = self.require(capability) {
+                let written = occupy(|| spec::read(text, MAX_SPEC_VALUES));
+                if capability.is_required_by(&written.map_err(Failure::InvalidSpec)?) {
+                    return Err(outdated);
+                }
+            }
+        }
+        let nodes = self.nodes_without(Capability::UnlimitedAliases).join(", ");
+        if !nodes.is_empty() && occupy(|| needs_unlimited_aliases(text)) {
+            let message = format!(
+                "agents before 0.4.0 reject a spec with 100 or more YAML aliases and more than 10 per anchor: upgrade {nodes} first"
+            );
+            return Err(Failure::InvalidSpec(Finding::new("", message).into()));
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hafleet_cluster::machines::blank_report;
+
+    use super::*;
+
+    #[test]
+    fn capabilities_of_released_agents_follow_from_their_flags() {
+        let mut report = blank_report("n1".parse().unwrap(), 1, ([10, 0, 0, 1], 7440).into());
+        let all = [
+            Capability::Spec02,
+            Capability::Spec03,
+            Capability::UnlimitedAliases,
+        ];
+        assert_eq!(all.map(|one| report.supports(one)), [false, false, false]);
+        report.knows_origins = true;
+        assert_eq!(all.map(|one| report.supports(one)), [true, false, false]);
+        (report.knows_files, report.knows_rollouts) = (true, true);
+        assert_eq!(all.map(|one| report.supports(one)), [true, true, false]);
+        report.capabilities = Capability::SUPPORTED.into();
+        assert_eq!(all.map(|one| report.supports(one)), [true, true, true]);
+    }
+}

@@ -1,0 +1,131 @@
+//! The fleet as this node sees it: its documents and its members.
+
+mod capabilities;
+mod members;
+
+use std::path::Path;
+use std::sync::Arc;
+
+use hafleet_api::Failure;
+use hafleet_cluster::{Cluster, StoreError};
+use hafleet_model::overrides::Provenance;
+use hafleet_model::rollout::Rollout;
+use hafleet_model::{Document, DocumentKind, FleetName, Header, NodeId, Revision, with_causes};
+
+use crate::documents::blocks::BlocksCache;
+use crate::documents::endpoints::{EndpointsCache, Newest};
+use crate::documents::overrides::OverridesCache;
+use crate::documents::secrets::SecretStore;
+use crate::documents::spec::SpecCache;
+use crate::vault::Vault;
+
+/// This node's handle on the fleet. Clones share all caches.
+#[derive(Clone)]
+pub struct Fleet {
+    /// The name of the fleet.
+    pub name: FleetName,
+    /// This node.
+    pub node: NodeId,
+    /// Membership, leadership and replication.
+    pub cluster: Cluster,
+    /// The spec. Only `hafleet-changes` writes it.
+    pub specs: SpecCache,
+    /// The servers that discovery found.
+    pub endpoints: EndpointsCache,
+    /// The overrides and the current rollout.
+    pub overrides: OverridesCache,
+    /// Certificates and keys.
+    pub secrets: SecretStore,
+    /// The blocklist.
+    pub blocks: BlocksCache,
+}
+
+impl Fleet {
+    /// Opens the documents of `cluster`.
+    pub fn new(
+        name: FleetName,
+        node: NodeId,
+        cluster: Cluster,
+        vault: Vault,
+        data_dir: &Path,
+    ) -> Self {
+        Self {
+            name,
+            node,
+            specs: SpecCache::new(cluster.clone()),
+            endpoints: EndpointsCache::new(cluster.clone(), Newest::default()),
+            overrides: OverridesCache::open(cluster.clone(), data_dir),
+            secrets: SecretStore::new(cluster.clone(), vault),
+            blocks: BlocksCache::open(cluster.clone(), data_dir),
+            cluster,
+        }
+    }
+
+    /// What some nodes run in place of the newest spec: who they are, and the text.
+    pub fn rollout(&self) -> Option<(Arc<Rollout>, String)> {
+        let spec = self.specs.document()?;
+        let overrides = self.overrides.holding();
+        let digest = spec.stamp().digest;
+        let rollout = overrides.rollout_beside(digest)?;
+        let text = rollout.change_of(digest)?.apply(spec.body())?;
+        Some((Arc::clone(rollout), text))
+    }
+
+    /// What has gone out in waves and is the fleet's spec now, while that is watched.
+    pub fn promoted(&self) -> Option<Rollout> {
+        let stamp = self.specs.document()?.stamp();
+        let rollout = self.overrides.holding().rollout;
+        let mut rollout = Rollout::clone(&*rollout.filter(|rollout| rollout.has_become(stamp))?);
+        if let Some(plan) = &mut rollout.plan {
+            plan.promoted = Some(stamp.revision);
+        }
+        Some(rollout)
+    }
+
+    /// A revision of the line, or one that lost in a conflict; the newest if none is named.
+    pub fn revision(&self, revision: Option<Revision>) -> Result<Arc<Document>, Failure> {
+        let Some(revision) = revision else {
+            return self.specs.document().ok_or(Failure::NoSpec);
+        };
+        let kind = DocumentKind::Spec;
+        let found = self.cluster.revision(kind, revision);
+        if let Some(document) = found.map_err(|error| store_failure(&error))? {
+            return Ok(Arc::new(document));
+        }
+        let unknown = || Failure::UnknownRevision(revision);
+        let lost = self.cluster.conflicts(kind);
+        let mut lost = lost.iter().map(|conflict| conflict.header.stamp);
+        let stamp = lost
+            .find(|stamp| stamp.revision == revision)
+            .ok_or_else(unknown)?;
+        let document = self.cluster.stamped(kind, stamp);
+        let document = document.map_err(|error| store_failure(&error))?;
+        document.map(Arc::new).ok_or_else(unknown)
+    }
+
+    /// The revisions of `kind` that lost in a conflict and that nobody has dismissed, newest first.
+    pub fn conflicts_of(&self, kind: DocumentKind) -> Vec<Header> {
+        let overrides = self.overrides.newest().value;
+        let lost = self.cluster.conflicts(kind);
+        let lost = lost.iter().rev().map(|conflict| &conflict.header);
+        let lost = lost.filter(|header| overrides.dismissal(kind, header.stamp).is_none());
+        lost.cloned().collect()
+    }
+
+    /// Those that somebody has dismissed, newest first.
+    pub fn dismissed_of(&self, kind: DocumentKind) -> Vec<(Header, Provenance)> {
+        let overrides = self.overrides.newest().value;
+        let lost = self.cluster.conflicts(kind);
+        let lost = lost.iter().rev().map(|conflict| &conflict.header);
+        let dismissed = lost.filter_map(|header| {
+            let dismissal = overrides.dismissal(kind, header.stamp)?;
+            Some((header.clone(), dismissal.provenance.clone()))
+        });
+        dismissed.collect()
+    }
+}
+
+/// Reports a failure of the store to a caller.
+pub fn store_failure(error: &StoreError) -> Failure {
+    Failure::Internal(with_causes(error))
+}

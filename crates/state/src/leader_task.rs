@@ -1,0 +1,110 @@
+//! The driver of control loops that work only on the leader.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use hafleet_cluster::{Role, View};
+use hafleet_model::{DocumentKind, Term};
+use tokio::sync::watch;
+
+use crate::documents::spec::SpecCache;
+use crate::fleet::Fleet;
+use crate::reconcile::Outcome;
+use crate::reconcile::{Activation, Reconcile, watch_for};
+
+/// A control loop that works only while this node leads. [`LeaderLoop`] runs it on every node.
+pub trait LeaderTask: Send {
+    /// Its name in the log and in metrics.
+    const NAME: &'static str;
+    /// The delay of a round while a peer has a newer spec, or `None` if an outdated spec does no harm.
+    const CATCH_UP: Option<Duration> = Some(Duration::from_millis(200));
+
+    /// Resolves when an input other than leadership has changed. Must be cancel-safe.
+    fn changed(&mut self) -> impl Future<Output = ()> + Send;
+
+    /// Marks the inputs as seen. Every round starts with this call, on followers too.
+    fn observe(&mut self, view: &View);
+
+    /// Returns the reason why the task must step down although this node leads.
+    fn obstacle(&self, _view: &View) -> Option<&'static str> {
+        None
+    }
+
+    /// Runs one round as the leader of `term`.
+    fn lead(&mut self, term: Term, view: &View) -> impl Future<Output = Outcome> + Send;
+
+    /// Discards the state of the last term.
+    fn step_down(&mut self) {}
+}
+
+/// Runs a [`LeaderTask`], and checks leadership before each round.
+pub struct LeaderLoop<T> {
+    task: T,
+    specs: SpecCache,
+    view: watch::Receiver<Arc<View>>,
+    /// The term that this node led in the last round.
+    term: Option<Term>,
+}
+
+impl<T: LeaderTask> LeaderLoop<T> {
+    /// Wraps `task`.
+    pub fn new(fleet: &Fleet, task: T) -> Self {
+        Self {
+            task,
+            specs: fleet.specs.clone(),
+            view: fleet.cluster.view(),
+            term: None,
+        }
+    }
+
+    /// Returns whether a live node has a newer spec than this one.
+    fn is_behind(&self, view: &View) -> bool {
+        let held = view
+            .live()
+            .filter_map(|member| member.report.held.get(&DocumentKind::Spec));
+        held.max().copied() > self.specs.document().map(|own| own.stamp())
+    }
+}
+
+impl<T: LeaderTask> Reconcile for LeaderLoop<T> {
+    const NAME: &'static str = T::NAME;
+
+    async fn changed(&mut self) {
+        let term = self.term;
+        tokio::select! {
+            () = watch_for(&mut self.view, |view| term_led(view) != term) => {}
+            () = self.task.changed() => {}
+        }
+    }
+
+    async fn reconcile(&mut self, _: Activation) -> Outcome {
+        let view = Arc::clone(&self.view.borrow());
+        self.term = term_led(&view);
+        self.task.observe(&view);
+        let term = self.term.ok_or("another node leads, or none");
+        let term = term.and_then(|term| self.task.obstacle(&view).map_or(Ok(term), Err));
+        match (term, T::CATCH_UP) {
+            (Err(reason), _) => {
+                self.task.step_down();
+                Outcome::Inert(reason)
+            }
+            // With an outdated spec, the task would remove what the newer one has added.
+            (Ok(_), Some(delay)) if self.is_behind(&view) => {
+                Outcome::later(delay, "another node has a newer spec, which is on its way")
+            }
+            (Ok(term), _) => self.task.lead(term, &view).await,
+        }
+    }
+
+    async fn end(&mut self) {
+        self.task.step_down();
+    }
+}
+
+/// The term that this node leads; none where it does not.
+pub fn term_led(view: &View) -> Option<Term> {
+    match view.leadership.role {
+        Role::Leader(term) => Some(term),
+        Role::Follower(..) | Role::Settling { .. } | Role::Unfit { .. } => None,
+    }
+}

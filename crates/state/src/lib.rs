@@ -1,0 +1,53 @@
+//! The fleet's replicated state as one agent sees it, and the mechanisms that all of its features share.
+//!
+//! - [`Fleet`]: the documents, the members, and the capability check for mixed-version fleets.
+//! - [`Replicated`]: cached reads and compare-and-swap updates of one document. [`Written`]: the result, as the API reports it.
+//! - [`Reconcile`]: a control loop. [`LeaderTask`]: one that works only on the leader.
+//! - [`Peer`]: calls to other agents. [`Permits`]: limits on expensive calls.
+//! - [`Vault`] and [`sealing`]: encryption of the secrets. [`clocks`]: clock skew. [`Traces`]: the timing of each change.
+#![cfg_attr(
+    test,
+    allow(
+        clippy::disallowed_methods,
+        reason = "tests have directories of their own"
+    )
+)]
+
+pub mod clocks;
+mod documents;
+mod features;
+mod fleet;
+mod leader_task;
+mod peers;
+mod permits;
+pub mod reconcile;
+mod replicated;
+pub mod sealing;
+mod time;
+mod traces;
+mod vault;
+mod written;
+
+pub use clocks::ClockLoop;
+pub use documents::blocks::BlocksCache;
+pub use documents::endpoints::{Earlier, EndpointsCache, Found};
+pub use documents::endpoints_diff::{is_same, without};
+pub use documents::overrides::{OverridesCache, OverridesUpdate, removed_nodes};
+pub use documents::secrets::{Sealed, SecretStore};
+pub use documents::spec::SpecCache;
+pub use documents::timed::Timed;
+pub use features::Features;
+pub use fleet::{Fleet, store_failure};
+pub use leader_task::{LeaderLoop, LeaderTask, term_led};
+pub use peers::{NoPart, Peer, Unanswered};
+pub use permits::{Permit, Permits, within_deadline};
+pub use reconcile::{Activation, Outcome, Pace, Reconcile, watch_for};
+pub use replicated::{Author, Content, Draft, Replicated, UpdateError};
+pub use sealing::SealingLoop;
+pub use time::{now_ms, wait_until};
+pub use traces::{TraceId, Traced, Traces, begun};
+pub use vault::{KeyChoice, SealedBody, Vault, VaultError};
+pub use written::{Written, describe_role, majority, unwritten};
+
+#[cfg(test)]
+mod fixture;

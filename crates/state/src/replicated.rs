@@ -1,0 +1,228 @@
+//! Typed access to a replicated document: cached reads and compare-and-swap updates.
+
+use std::sync::Arc;
+
+use hafleet_api::Failure;
+use hafleet_api::call::Intent;
+use hafleet_cluster::{Cluster, Expect, WriteError, WriteRequest, Written};
+use hafleet_model::Document;
+use hafleet_model::{BodyError, DocumentKind, Stamp, Texts, with_causes};
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+
+use crate::written::unwritten;
+
+/// The parsed form of one kind of document.
+pub trait Content: Clone + Default {
+    /// The document that it is read from.
+    const KIND: DocumentKind;
+    /// The error message for an update that lost against other writers in every attempt.
+    const CONTENDED: &'static str;
+    /// The number of attempts of an update.
+    const ATTEMPTS: u32 = 10;
+
+    /// Takes in a new revision. If that is unreadable, the previous content must stay.
+    fn load(&mut self, document: &Document, cluster: &Cluster);
+}
+
+/// A replicated document with its parsed content. Clones share the cache and the lock.
+#[derive(Clone)]
+pub struct Replicated<T> {
+    pub(crate) cluster: Cluster,
+    /// The newest revision that was loaded, and the newest readable content.
+    cache: Arc<Mutex<(Option<Stamp>, T)>>,
+    lock: Arc<tokio::sync::Mutex<()>>,
+}
+
+/// The author of a write.
+#[derive(Debug, Clone, Copy)]
+pub struct Author<'a> {
+    /// The name in the document's history.
+    pub name: &'a str,
+    /// Whether the write proceeds without a quorum.
+    pub force: bool,
+}
+
+impl<'a> Author<'a> {
+    /// Returns an author whose writes need a quorum.
+    pub fn named(name: &'a str) -> Self {
+        Self { name, force: false }
+    }
+
+    /// Returns the author of a caller's request.
+    pub fn of(intent: &'a Intent) -> Self {
+        let (name, force) = (intent.author.as_str(), intent.force);
+        Self { name, force }
+    }
+}
+
+/// The next revision of a document.
+pub struct Draft {
+    body: Arc<str>,
+    comment: String,
+    pub(crate) texts: Texts,
+}
+
+impl Draft {
+    /// Returns a draft without files.
+    pub fn new(body: impl Into<Arc<str>>, comment: String) -> Self {
+        let (body, texts) = (body.into(), Texts::default());
+        Self {
+            body,
+            comment,
+            texts,
+        }
+    }
+}
+
+/// The reason why an update stored nothing.
+#[derive(Debug, thiserror::Error)]
+pub enum UpdateError {
+    /// The document is of a later version, or would exceed a limit.
+    #[error(transparent)]
+    Document(#[from] BodyError),
+    /// The cluster rejected the write.
+    #[error(transparent)]
+    Write(#[from] WriteError),
+    /// Another writer was faster in every attempt.
+    #[error("{0}")]
+    Contended(&'static str),
+}
+
+impl From<UpdateError> for Failure {
+    fn from(error: UpdateError) -> Self {
+        let message = with_causes(&error);
+        match error {
+            UpdateError::Write(error) => unwritten(error),
+            UpdateError::Contended(_) => Self::TimedOut(message),
+            UpdateError::Document(BodyError::TooMany { kind, .. }) => Self::InvalidArgument {
+                field: kind.as_str(),
+                problem: message,
+            },
+            UpdateError::Document(_) => Self::Internal(message),
+        }
+    }
+}
+
+impl<T: Content> Replicated<T> {
+    /// Creates the cache, which has the `initial` content until a revision is loaded.
+    pub(crate) fn new(cluster: Cluster, initial: T) -> Self {
+        Self {
+            cluster,
+            cache: Arc::new(Mutex::new((None, initial))),
+            lock: Arc::default(),
+        }
+    }
+
+    /// Returns the newest revision that this node has stored.
+    pub fn document(&self) -> Option<Arc<Document>> {
+        self.cluster.document(T::KIND).borrow().clone()
+    }
+
+    /// Returns the content of the newest readable revision. Each revision is parsed once.
+    pub fn newest(&self) -> T {
+        self.cached().clone()
+    }
+
+    pub(crate) fn cached(&self) -> MappedMutexGuard<'_, T> {
+        let mut cache = self.cache.lock();
+        let document = self.document();
+        let newest = document.as_ref().map(|document| document.stamp());
+        if std::mem::replace(&mut cache.0, newest) != newest {
+            match document {
+                Some(document) => cache.1.load(&document, &self.cluster),
+                // The previous revisions belonged to another fleet.
+                None => cache.1 = T::default(),
+            }
+        }
+        MutexGuard::map(cache, |(_, content)| content)
+    }
+
+    /// Excludes this node's other holders of the lock. Updates are safe without it, but would use up each other's attempts.
+    pub async fn lock(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.lock.lock().await
+    }
+
+    /// Writes what `change` drafts from the newest revision, and starts over if another write came first. Returns `None` if `change` does.
+    pub async fn update<E, F>(
+        &self,
+        author: Author<'_>,
+        mut change: impl FnMut(Option<Arc<Document>>) -> F,
+    ) -> Result<Option<Written>, E>
+    where
+        E: From<UpdateError>,
+        F: Future<Output = Result<Option<Draft>, E>>,
+    {
+        for _ in 0..T::ATTEMPTS {
+            let current = self.document();
+            let revision = current.as_ref().map(|current| current.revision());
+            let Some(draft) = change(current).await? else {
+                return Ok(None);
+            };
+            let request = WriteRequest {
+                kind: T::KIND,
+                body: draft.body,
+                expect: revision.map_or(Expect::Absent, Expect::Revision),
+                author: author.name.to_owned(),
+                comment: draft.comment,
+                force: author.force,
+                texts: draft.texts,
+            };
+            match self.cluster.write(request).await {
+                Ok(written) => return Ok(Some(written)),
+                Err(WriteError::Unexpected { .. }) => {}
+                Err(error) => return Err(UpdateError::Write(error).into()),
+            }
+        }
+        Err(UpdateError::Contended(T::CONTENDED).into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::{start_cluster, write};
+
+    #[derive(Clone, Default)]
+    struct Number(u32);
+
+    impl Content for Number {
+        const KIND: DocumentKind = DocumentKind::Blocks;
+        const CONTENDED: &'static str = "contended";
+        const ATTEMPTS: u32 = 3;
+
+        fn load(&mut self, document: &Document, _: &Cluster) {
+            self.0 = document.body().parse().unwrap_or(self.0);
+        }
+    }
+
+    /// Adds one to the number, while another writer adds ten during each of the first `rivals` attempts.
+    async fn increment(number: &Replicated<Number>, rivals: u32) -> Result<(), UpdateError> {
+        let mut attempts = 0;
+        let updated = number.update(Author::named("ada"), |_| {
+            attempts += 1;
+            let (has_rival, seen) = (attempts <= rivals, number.newest().0);
+            async move {
+                if has_rival {
+                    write(&number.cluster, Number::KIND, &(seen + 10).to_string()).await;
+                }
+                Ok(Some(Draft::new((seen + 1).to_string(), String::new())))
+            }
+        });
+        updated.await.map(drop)
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn update_starts_over_after_a_concurrent_write() {
+        let directory = tempfile::tempdir().unwrap();
+        let number = Replicated::new(start_cluster(directory.path()).await, Number(0));
+        increment(&number, 2).await.unwrap();
+        assert_eq!(number.newest().0, 21);
+
+        let contended = increment(&number, 3).await;
+        assert!(matches!(contended, Err(UpdateError::Contended(_))));
+        assert_eq!(number.newest().0, 51);
+
+        write(&number.cluster, Number::KIND, "unreadable").await;
+        assert_eq!(number.newest().0, 51);
+    }
+}
