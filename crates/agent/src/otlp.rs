@@ -26,11 +26,7 @@ const DEADLINE: Duration = Duration::from_secs(5);
 /// What a collector that is away does not get in the end.
 const MOST_UNSENT: usize = 1_000;
 /// What was not sent is tried again after these pauses.
-pub(crate) const PACE: Pace = Pace {
-    interval: Duration::from_secs(3_600),
-    first_pause: Duration::from_secs(2),
-    longest_pause: Duration::from_secs(60),
-};
+pub(crate) const PACE: Pace = Pace::every_ms(3_600_000).backoff_ms(2_000, 60_000);
 
 /// Sends what the agent did.
 pub(crate) struct OtlpLoop {

@@ -202,6 +202,12 @@ pub enum Failure {
 }
 
 impl Failure {
+    /// Returns the error for an invalid `field` of a request.
+    pub fn invalid(field: &'static str, problem: impl Into<String>) -> Self {
+        let problem = problem.into();
+        Self::InvalidArgument { field, problem }
+    }
+
     /// Whether another write came first, here or at the agent that answered.
     pub fn is_conflict(&self) -> bool {
         match self {

@@ -51,9 +51,9 @@ pub(crate) struct Proposal {
 /// The result of [`Changes::apply`].
 pub(crate) enum Applied {
     /// The spec is the fleet's.
-    Committed(Written),
+    Committed(Box<Written>),
     /// The spec is the candidate of a rollout.
-    Staged(v1::WriteSpecResponse),
+    Staged(Box<v1::WriteSpecResponse>),
 }
 
 impl Changes {
@@ -98,10 +98,8 @@ impl Changes {
 
     /// Validates the spec `text` with one HAProxy, for use as this node's local configuration.
     pub async fn check_local_config(&self, text: &str) -> Result<(), Failure> {
-        let rendered = self
-            .local
-            .renderer
-            .read(text, SpecOrigin::Proposed(Standing::MayApply))?;
+        let origin = SpecOrigin::Proposed(Standing::MayApply);
+        let rendered = self.local.renderer.read(text, origin)?;
         self.validator.ask_haproxy(&rendered, text).await.map(drop)
     }
 
@@ -119,29 +117,24 @@ impl Changes {
         proposal: Proposal,
         intent: Intent,
     ) -> Result<Applied, Failure> {
-        let (rollouts, store) = (&self.rollouts, &self.rollouts.store);
+        let (writer, rollouts, store) = (&self.writer, &self.rollouts, &self.rollouts.store);
         let (origin, author) = (proposal.origin, intent.author.as_str());
 
         // Parse the text and resolve its files.
-        let resolved = self
-            .validator
-            .files
-            .proposal(&proposal.text, proposal.files, None)
-            .await?;
+        let files = &self.validator.files;
+        let resolved = files.proposal(&proposal.text, proposal.files, None).await?;
         let text = resolved.text.as_str();
 
         // Protect the changes of other users. That check holds only for the revision that it saw.
         let checked = proposal.seen.and(self.fleet.specs.document());
-        let expected = proposal
-            .expected
-            .or(checked.map(|checked| checked.revision()));
+        let expected = proposal.expected.or(checked.map(|spec| spec.revision()));
         let mut warnings = check_undo(&self.fleet, text, author, proposal.seen, None).await?;
 
         // Start a rollout if the spec needs one. Its controller commits the spec later.
         let staged = |current: &Document, rollout: &Rollout, written, warnings: Vec<Finding>| {
             let mut response = rollouts.apply_response(current, rollout, written);
             response.warnings = warnings.into_iter().map(Into::into).collect();
-            Ok(Applied::Staged(response))
+            Ok(Applied::Staged(response.into()))
         };
         let analysis = match rollouts.delivery(text, &intent, proposal.options).await? {
             Delivery::InProgress(current, rollout) => {
@@ -151,9 +144,8 @@ impl Changes {
                 let last_wave = self.fleet.promoted();
                 let (rollout, written, own) = rollouts.begin(text, origin, expected, *new).await?;
                 if let Some(last_wave) = last_wave {
-                    store
-                        .interrupt_last_wave(&last_wave, author, &Ending::cut_short(author))
-                        .await;
+                    let ending = Ending::cut_short(author);
+                    store.interrupt_last_wave(&last_wave, author, &ending).await;
                 }
                 return staged(&current, &rollout, written, [own, warnings].concat());
             }
@@ -166,12 +158,10 @@ impl Changes {
         };
 
         // Otherwise validate it and commit it now.
-        let spec = self.writer.validate(text, origin, &intent).await?;
+        let spec = writer.validate(text, origin, &intent).await?;
         let expect = expected.map_or(Expect::Any, Expect::Revision);
-        let mut written = self
-            .writer
-            .commit(spec, Cause::Replace, expect, intent.clone())
-            .await?;
+        let written = writer.commit(spec, Cause::Replace, expect, intent.clone());
+        let mut written = written.await?;
         written.warnings.extend(warnings);
 
         // A single load balancer has no canary, so the controller analyses the committed spec.
@@ -181,6 +171,6 @@ impl Changes {
             let warning = format!("this change will not be rolled back automatically: {failure}");
             written.warnings.push(Finding::new("", warning));
         }
-        Ok(Applied::Committed(written))
+        Ok(Applied::Committed(written.into()))
     }
 }

@@ -1,6 +1,7 @@
 //! The files of specs: what callers send with one, what the fleet keeps of it, and how two specs differ in them.
 
 use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
 
 use hafleet_api::v1::spec_edit::Action;
 use hafleet_api::{Failure, v1};
@@ -107,22 +108,27 @@ impl SpecFiles {
         }
         if texts.bytes() > Texts::MAX_BYTES {
             let (bytes, most) = (texts.bytes(), Texts::MAX_BYTES);
-            return Err(Failure::InvalidArgument {
-                field: "files",
-                problem: format!("they have {bytes} bytes in all, and {most} are allowed"),
-            });
+            return Err(Failure::invalid(
+                "files",
+                format!("they have {bytes} bytes in all, and {most} are allowed"),
+            ));
         }
         specs.offer(&texts);
         let text = occupy(|| with_digests(&text, &digests))?;
         Ok(ResolvedSpec { text, texts })
     }
 
-    /// Applies `edits` to the spec `text` and resolves the result. Callers run this under the parse deadline.
-    pub(crate) fn with_edits(
+    /// Applies `edits` to the spec `text` on another thread. The outer error is the parse deadline; the inner one rejects the edits.
+    pub(crate) async fn edit(
         &self,
         text: &str,
-        edits: &[v1::SpecEdit],
-    ) -> Result<ResolvedSpec, Failure> {
+        edits: &Arc<[v1::SpecEdit]>,
+    ) -> Result<Result<ResolvedSpec, Failure>, Failure> {
+        let (files, text, edits) = (self.clone(), text.to_owned(), Arc::clone(edits));
+        within_deadline(None, move || files.with_edits(&text, &edits)).await
+    }
+
+    fn with_edits(&self, text: &str, edits: &[v1::SpecEdit]) -> Result<ResolvedSpec, Failure> {
         // Validation then finds the edited text in the cache.
         let reader = |text: &str| self.specs.read_text(text);
         let read = reader(text).map_err(Failure::InvalidSpec)?;
@@ -227,7 +233,7 @@ fn with_files(text: &str, edits: &[v1::SpecEdit]) -> Result<String, Failure> {
     let mut text = text.to_owned();
     for edit in edits.iter().filter(|edit| !edit.file.is_empty()) {
         let name = edit.file.as_str();
-        let refused = |field, problem| Err(Failure::InvalidArgument { field, problem });
+        let refused = |field, problem| Err(Failure::invalid(field, problem));
         if let Some(fault) = SpecFile::fault_of_name(name) {
             return refused("file", fault);
         }

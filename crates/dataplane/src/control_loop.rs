@@ -26,11 +26,7 @@ use crate::resolver::Names;
 use crate::shared_limits::SharedLimits;
 
 /// HAProxy is asked for its health at this pace; a spec that it refused is tried again after the pauses.
-pub const PACE: Pace = Pace {
-    interval: Duration::from_secs(1),
-    first_pause: Duration::from_secs(15),
-    longest_pause: Duration::from_secs(300),
-};
+pub const PACE: Pace = Pace::every_ms(1_000).backoff_ms(15_000, 300_000);
 
 /// HAProxy is asked what it runs after so long, though nothing is known to have changed it.
 const COMPARISON: Duration = Duration::from_secs(10);

@@ -16,11 +16,7 @@ use hafleet_state::{Activation, Outcome, Pace, Reconcile, SpecCache};
 use tokio::sync::watch;
 
 /// Names are looked up again at this pace.
-pub const PACE: Pace = Pace {
-    interval: Duration::from_secs(30),
-    first_pause: Duration::from_secs(5),
-    longest_pause: Duration::from_secs(30),
-};
+pub const PACE: Pace = Pace::every_ms(30_000).backoff_ms(5_000, 30_000);
 
 /// How long a change waits for the addresses of new names.
 const LOOK_UP: Duration = Duration::from_secs(2);

@@ -24,10 +24,10 @@ pub async fn reload(
     let node = &local.fleet.node;
     note(&request).about(node.as_str());
     if local.renderer.is_witness {
-        return Err(Failure::InvalidArgument {
-            field: "node_id",
-            problem: format!("{node} is a witness, which has no HAProxy"),
-        }
+        return Err(Failure::invalid(
+            "node_id",
+            format!("{node} is a witness, which has no HAProxy"),
+        )
         .into());
     }
     local.renderer.lists.approve(request.get_ref().force_lists);

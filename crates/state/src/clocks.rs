@@ -30,11 +30,7 @@ use crate::reconcile::{Activation, Outcome, Pace, Reconcile, watch_for};
 use crate::time::now_ms;
 
 /// Clocks go wrong slowly, or when somebody sets them. So much of the time that was counted is lost when an agent is killed.
-pub const PACE: Pace = Pace {
-    interval: Duration::from_secs(30),
-    first_pause: Duration::from_secs(1),
-    longest_pause: Duration::from_secs(30),
-};
+pub const PACE: Pace = Pace::every_ms(30_000).backoff_ms(1_000, 30_000);
 
 /// An answer that takes longer tells too little of the time.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);

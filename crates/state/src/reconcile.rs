@@ -101,6 +101,25 @@ pub struct Pace {
     pub longest_pause: Duration,
 }
 
+impl Pace {
+    /// Returns a pace with this interval, which is also the delay after a failure.
+    pub const fn every_ms(interval: u64) -> Self {
+        let interval = Duration::from_millis(interval);
+        Self {
+            interval,
+            first_pause: interval,
+            longest_pause: interval,
+        }
+    }
+
+    /// Sets the delay after a failure, which doubles from `first` up to `max`.
+    pub const fn backoff_ms(mut self, first: u64, max: u64) -> Self {
+        self.first_pause = Duration::from_millis(first);
+        self.longest_pause = Duration::from_millis(max);
+        self
+    }
+}
+
 /// How often a loop of this process was done, and how often it failed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Rounds {
@@ -190,11 +209,7 @@ mod tests {
         }
     }
 
-    const PACE: Pace = Pace {
-        interval: Duration::from_secs(1),
-        first_pause: Duration::from_secs(5),
-        longest_pause: Duration::from_secs(12),
-    };
+    const PACE: Pace = Pace::every_ms(1_000).backoff_ms(5_000, 12_000);
 
     fn begin(
         outcomes: Vec<Outcome>,

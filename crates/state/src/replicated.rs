@@ -94,10 +94,9 @@ impl From<UpdateError> for Failure {
         match error {
             UpdateError::Write(error) => unwritten(error),
             UpdateError::Contended(_) => Self::TimedOut(message),
-            UpdateError::Document(BodyError::TooMany { kind, .. }) => Self::InvalidArgument {
-                field: kind.as_str(),
-                problem: message,
-            },
+            UpdateError::Document(BodyError::TooMany { kind, .. }) => {
+                Self::invalid(kind.as_str(), message)
+            }
             UpdateError::Document(_) => Self::Internal(message),
         }
     }

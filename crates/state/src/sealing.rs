@@ -13,11 +13,7 @@ use crate::reconcile::{Activation, Outcome, Pace, Reconcile};
 use crate::vault::{KeyChoice, Vault, VaultError, can_all_read};
 
 /// A key that lacks is asked for again and again: without it this node serves no TLS.
-pub const PACE: Pace = Pace {
-    interval: Duration::from_secs(30),
-    first_pause: Duration::from_millis(200),
-    longest_pause: Duration::from_secs(5),
-};
+pub const PACE: Pace = Pace::every_ms(30_000).backoff_ms(200, 5_000);
 
 /// How long earlier revisions have to come before it is looked at them again.
 const FETCHING: Duration = Duration::from_secs(2);

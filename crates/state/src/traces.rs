@@ -1,7 +1,7 @@
 //! How long a revision of the spec takes to be written, and to run on each node.
 //!
 //! Each agent remembers what it did itself, and a command puts the parts together. All agents make the same id of a revision,
-//! so nothing has to be carried along for [`otlp`] to send them as one trace.
+//! so nothing has to be carried along for the OTLP exporter to send them as one trace.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

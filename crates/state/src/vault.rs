@@ -1,7 +1,7 @@
 //! The fleet's secrets, sealed and opened: what stands in the secrets document is for the fleet's nodes alone.
 //!
 //! Documents are sealed before they get to the cluster, so that neither a disk nor a wire ever has their text. Those of
-//! earlier versions, which were not sealed, are read all the same; [`SealingLoop`] seals them and erases what they left.
+//! earlier versions, which were not sealed, are read all the same; [`crate::SealingLoop`] seals them and erases what they left.
 
 use std::fmt;
 use std::path::PathBuf;

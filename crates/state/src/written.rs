@@ -178,10 +178,7 @@ pub fn unwritten(error: WriteError) -> Failure {
             found: current,
             ..
         } => Failure::Conflict { expected, current },
-        WriteError::TooLarge { what, .. } => Failure::InvalidArgument {
-            field: what,
-            problem: words,
-        },
+        WriteError::TooLarge { what, .. } => Failure::invalid(what, words),
         _ => Failure::Internal(words),
     }
 }

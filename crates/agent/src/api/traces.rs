@@ -5,7 +5,6 @@ use hafleet_api::v1;
 use hafleet_state::{Fleet, Peer, TraceId, Traces, begun};
 use tonic::{Request, Response};
 
-/// Handles `GetTrace`.
 pub(crate) async fn get(
     fleet: &Fleet,
     traces: &Traces,

@@ -21,11 +21,7 @@ use super::activity::Activity;
 use super::traffic::Traffic;
 
 /// Between two looks.
-pub(crate) const PACE: Pace = Pace {
-    interval: Duration::from_secs(5),
-    first_pause: Duration::from_secs(5),
-    longest_pause: Duration::from_secs(60),
-};
+pub(crate) const PACE: Pace = Pace::every_ms(5_000).backoff_ms(5_000, 60_000);
 /// After HAProxy was given another configuration, its checks are watched more closely for so long.
 const CLOSELY: Duration = Duration::from_secs(20);
 /// Between two looks meanwhile.

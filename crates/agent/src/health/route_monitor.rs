@@ -15,11 +15,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// Each spec is asked about once; the timer is for an HAProxy that could not be asked.
-pub(crate) const PACE: Pace = Pace {
-    interval: Duration::from_secs(60),
-    first_pause: Duration::from_secs(5),
-    longest_pause: Duration::from_secs(300),
-};
+pub(crate) const PACE: Pace = Pace::every_ms(60_000).backoff_ms(5_000, 300_000);
 /// Programs may change the spec more often than there is anything to see.
 const BETWEEN: Duration = Duration::from_secs(3);
 

@@ -30,7 +30,6 @@ use super::{Scene, judge};
 /// The status of the fleet, now and after each change.
 pub(crate) type Watch = BoxStream<'static, Result<v1::FleetStatus, Status>>;
 
-/// Handles `GetStatus`.
 pub(crate) async fn get(
     source: &StatusSource,
     request: Request<v1::GetStatusRequest>,
@@ -40,7 +39,6 @@ pub(crate) async fn get(
     Ok(Response::new(source.status_for(&view, caller.as_ref())))
 }
 
-/// Handles `WatchStatus`.
 pub(crate) async fn watch(
     source: &StatusSource,
     request: Request<v1::WatchStatusRequest>,
@@ -54,7 +52,6 @@ pub(crate) async fn watch(
     Ok(Response::new(statuses.boxed()))
 }
 
-/// Handles `GetNode`.
 pub(crate) async fn node(
     source: &StatusSource,
     request: Request<v1::GetNodeRequest>,

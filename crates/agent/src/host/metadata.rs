@@ -16,17 +16,9 @@ use tokio::time::timeout;
 use crate::config::Fact;
 
 /// The metadata service is on the machine's own link, and what it says hardly ever changes.
-pub(crate) const ADDRESSES_PACE: Pace = Pace {
-    interval: Duration::from_secs(60),
-    first_pause: Duration::from_secs(1),
-    longest_pause: Duration::from_secs(60),
-};
+pub(crate) const ADDRESSES_PACE: Pace = Pace::every_ms(60_000).backoff_ms(1_000, 60_000);
 /// An instance stays the one that it is.
-pub(crate) const INSTANCE_PACE: Pace = Pace {
-    interval: Duration::from_secs(3_600),
-    first_pause: Duration::from_secs(5),
-    longest_pause: Duration::from_secs(300),
-};
+pub(crate) const INSTANCE_PACE: Pace = Pace::every_ms(3_600_000).backoff_ms(5_000, 300_000);
 /// How long the start of an agent waits for the metadata service. A node that begins without its address is not published
 /// until it has it.
 const PATIENCE: Duration = Duration::from_secs(5);

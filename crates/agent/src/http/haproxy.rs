@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use Kind::{Counter, Gauge};
 use hafleet_haproxy::Inspector;
 use hafleet_query::{ProcessInfo, Row, RowKind, Statistics};
 
 use super::exposition::{Exposition, Kind, Labels};
 use super::names::{CHECK_STATES, COLUMNS, KINDS, PROCESS, RESPONSES, SERVER_STATES};
 use super::selection::{Scope, Wanted};
+use Kind::{Counter, Gauge};
 
 /// How many servers of a backend are in which state, and how many health checks had which result. These are figures of backends
 /// for which servers have to be asked.

@@ -1,9 +1,9 @@
 //! The names that HAProxy's own exporter gives to what `show stat` and `show info` say.
 
-use Kind::{Counter, Gauge};
 use hafleet_query::RowKind;
 
 use super::exposition::Kind;
+use Kind::{Counter, Gauge};
 
 /// A column of `show stat` and its figures.
 pub(super) struct Column {

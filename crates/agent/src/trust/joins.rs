@@ -1,4 +1,4 @@
-//! New nodes that obtain their certificates here, by a token, on a port of its own ([`super::door`]).
+//! New nodes that obtain their certificates here, by a token, on a port of its own ([`super::join_listener`]).
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -209,10 +209,7 @@ impl Issuing {
         let certified = self
             .certify(request, &wanted)
             .map_err(|error| match error {
-                CertifyError::BadRequest(problem) => Failure::InvalidArgument {
-                    field: "request",
-                    problem,
-                },
+                CertifyError::BadRequest(problem) => Failure::invalid("request", problem),
                 CertifyError::Issuer(reason) => Failure::Internal(reason),
             })?;
         tracing::info!(holder = %caller.identity.principal, "a certificate was renewed");
@@ -432,17 +429,11 @@ fn node_of(text: &str) -> Result<Option<NodeId>, Failure> {
     }
     NodeId::new(text)
         .map(Some)
-        .map_err(|error| Failure::InvalidArgument {
-            field: "node_id",
-            problem: error.to_string(),
-        })
+        .map_err(|error| Failure::invalid("node_id", error.to_string()))
 }
 
 fn addresses_of(texts: &[String]) -> Result<Vec<IpAddr>, Failure> {
-    let bad = |problem: String| Failure::InvalidArgument {
-        field: "addresses",
-        problem,
-    };
+    let bad = |problem: String| Failure::invalid("addresses", problem);
     if texts.len() > MAX_ADDRESSES {
         let found = texts.len();
         return Err(bad(format!(
@@ -463,10 +454,10 @@ fn expiry(lasting: Option<&pbjson_types::Duration>, now: Timestamp) -> Result<Ti
     });
     let longest = MAX_LASTING.as_secs().cast_signed();
     if !(1..=longest).contains(&seconds) {
-        return Err(Failure::InvalidArgument {
-            field: "lasting",
-            problem: format!("{seconds} s is not allowed: 1 s to 24 h is"),
-        });
+        return Err(Failure::invalid(
+            "lasting",
+            format!("{seconds} s is not allowed: 1 s to 24 h is"),
+        ));
     }
     let until = now.as_second().saturating_add(seconds);
     Timestamp::from_second(until).map_err(|error| Failure::Internal(error.to_string()))

@@ -32,11 +32,7 @@ use super::own_certificate;
 use crate::config::Config;
 
 /// Where the kernel reports no changes, the files are still read at this interval.
-pub(crate) const PACE: Pace = Pace {
-    interval: Duration::from_secs(60),
-    first_pause: Duration::from_secs(1),
-    longest_pause: Duration::from_secs(60),
-};
+pub(crate) const PACE: Pace = Pace::every_ms(60_000).backoff_ms(1_000, 60_000);
 
 /// Between two warnings that the certificate ends soon.
 const WARNING_INTERVAL: Duration = Duration::from_secs(24 * 3600);

@@ -20,11 +20,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 /// Changes of the view come by themselves.
-pub(crate) const PACE: Pace = Pace {
-    interval: Duration::from_secs(30),
-    first_pause: Duration::from_secs(1),
-    longest_pause: Duration::from_secs(30),
-};
+pub(crate) const PACE: Pace = Pace::every_ms(30_000).backoff_ms(1_000, 30_000);
 
 /// How long a node that has just started waits for each that it asks whom the fleet has thrown out.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(2);

@@ -46,10 +46,7 @@ pub(crate) async fn taken(
 ) -> Result<v1::PublishRevocationsResponse, Failure> {
     let taken = trust.revocations.take(list);
     let (list, is_newer) = taken.map_err(|error| match error {
-        TakeError::Bad(error) => Failure::InvalidArgument {
-            field: "list",
-            problem: error.to_string(),
-        },
+        TakeError::Bad(error) => Failure::invalid("list", error.to_string()),
         error @ TakeError::Unkept { .. } => Failure::Internal(error.to_string()),
     })?;
     trust.revocations.tell(&trust.fleet.cluster);
@@ -173,10 +170,7 @@ pub(crate) async fn put_issuer(
     let pem = [&*request.certificate_pem, &request.key_pem];
     let files = ["certificate_pem", "key_pem"].map(Path::new);
     let issuer = Issuer::from_pem(&trust.fleet.name, pem, files);
-    let issuer = issuer.map_err(|error| Failure::InvalidArgument {
-        field: "certificate_pem",
-        problem: error.to_string(),
-    })?;
+    let issuer = issuer.map_err(|error| Failure::invalid("certificate_pem", error.to_string()))?;
     note.about(issuer.facts().serial.to_string());
     let intent = Intent::new(author, request.comment, false);
     let credentials = trust.revocations.credentials();

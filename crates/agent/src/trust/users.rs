@@ -38,10 +38,8 @@ pub(crate) async fn certify(
         return Err(denied.into());
     }
     let lasting = match request.lasting {
-        Some(lasting) => Duration::try_from(lasting).map_err(|_| Failure::InvalidArgument {
-            field: "lasting",
-            problem: "it is before its beginning".to_owned(),
-        })?,
+        Some(lasting) => Duration::try_from(lasting)
+            .map_err(|_| Failure::invalid("lasting", "it is before its beginning"))?,
         None => CERTIFICATE_VALIDITY,
     };
     let own = trust.confirm_caller(&caller).await?;
@@ -60,10 +58,8 @@ pub(crate) async fn certify(
     };
     let issuer = trust.fleets_issuer().await?;
     let certified = issuer.certify(&request.request, &wanted, SystemTime::now());
-    let certificate_pem = certified.map_err(|error| Failure::InvalidArgument {
-        field: "request",
-        problem: with_causes(&error),
-    })?;
+    let certificate_pem =
+        certified.map_err(|error| Failure::invalid("request", with_causes(&error)))?;
     let admitted_by = Holder::from(&caller.identity.principal);
     let recorded = trust.issuing.record(&certificate_pem, &admitted_by);
     recorded.map_err(Failure::Internal)?;

@@ -10,7 +10,7 @@ use hafleet_kit::{Stopwatch, occupy};
 use hafleet_model::rollout::{Change, Rollout};
 use hafleet_model::spec::Finding;
 use hafleet_model::{Document, Overrides, Texts, with_causes};
-use hafleet_state::{now_ms, within_deadline};
+use hafleet_state::now_ms;
 
 use super::SpecWriter;
 use crate::edit::describe_edits;
@@ -49,12 +49,7 @@ impl SpecWriter {
         let Some((rollout, text)) = rollout else {
             return Ok(CandidateEffect::None);
         };
-        let (files, candidate, own) = (
-            self.validator.files.clone(),
-            text.clone(),
-            Arc::clone(edits),
-        );
-        let edited = within_deadline(None, move || files.with_edits(&candidate, &own)).await?;
+        let edited = self.validator.files.edit(&text, edits).await?;
         let (edited, files) = match self.validate_candidate(&text, edited, next, edits).await {
             Ok(edited) => edited,
             Err(reason) => return Ok(CandidateEffect::Ends(CanaryEnding { rollout, reason })),

@@ -41,10 +41,7 @@ impl SpecWriter {
                     skipped.unwrap_or_default()
                 );
                 lists.refuse(name, why, Arc::clone(previous));
-                return Err(Failure::InvalidArgument {
-                    field: "content",
-                    problem,
-                });
+                return Err(Failure::invalid("content", problem));
             }
             let problems = list.problems();
             warnings

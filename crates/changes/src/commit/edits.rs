@@ -10,10 +10,9 @@ use hafleet_api::v1::spec_edit::Action;
 use hafleet_api::{Failure, v1};
 use hafleet_cluster::Expect;
 use hafleet_dataplane::SpecOrigin;
-use hafleet_model::Document;
-use hafleet_model::Revision;
 use hafleet_model::spec::Finding;
-use hafleet_state::{Written, within_deadline};
+use hafleet_model::{Document, Revision};
+use hafleet_state::Written;
 use tokio::sync::oneshot;
 
 use super::{Cause, SpecWriter};
@@ -124,23 +123,14 @@ impl SpecWriter {
                 (None, None) => Expect::Absent,
                 (None, Some(_)) => return Err(Failure::NoSpec),
             };
-            let (files, base, own) = (
-                self.validator.files.clone(),
-                current.clone(),
-                Arc::clone(edits),
-            );
-            let edit =
-                move || files.with_edits(base.as_deref().map_or(EMPTY, Document::body), &own);
-            let edited = within_deadline(None, edit).await?;
+            let text = current.as_deref().map_or(EMPTY, Document::body);
+            let edited = self.validator.files.edit(text, edits).await?;
             let edited = edited.map_err(|failure| match failure {
                 // What it names is not there, as nothing is.
                 Failure::InvalidArgument {
                     field: field @ ("backend" | "server" | "load_balancer"),
                     ..
-                } if current.is_none() => Failure::InvalidArgument {
-                    field,
-                    problem: Failure::NoSpec.to_string(),
-                },
+                } if current.is_none() => Failure::invalid(field, Failure::NoSpec.to_string()),
                 failure => failure,
             })?;
             let spec = self.validate(&edited.text, origin, &intent).await?;

@@ -252,7 +252,7 @@ fn place<T: Listed>(list: &[T], name: &str) -> Result<usize, Failure> {
             || format!("there is none in the list `{}` of the spec", T::LIST),
             |near| format!("did you mean {:?}?", near.name()),
         );
-        invalid(T::FIELD, format!("there is no {name:?}; {near}"))
+        Failure::invalid(T::FIELD, format!("there is no {name:?}; {near}"))
     })
 }
 
@@ -267,14 +267,15 @@ impl<'a> Change<'a> {
     fn read(edit: &v1::SpecEdit, name: &'a str) -> Result<Self, Failure> {
         let fields = match edit.fields.as_str() {
             "" => Fields::new(),
-            text => serde_json::from_str(text)
-                .map_err(|error| invalid("fields", format!("they are no JSON object: {error}")))?,
+            text => serde_json::from_str(text).map_err(|error| {
+                Failure::invalid("fields", format!("they are no JSON object: {error}"))
+            })?,
         };
         if fields.get("name").is_some_and(|other| other != name) {
-            return Err(invalid("fields", "a name cannot be changed".to_owned()));
+            return Err(Failure::invalid("fields", "a name cannot be changed"));
         }
         match edit.action() {
-            Action::Unspecified => Err(invalid("action", "it is missing".to_owned())),
+            Action::Unspecified => Err(Failure::invalid("action", "it is missing")),
             action => Ok(Self {
                 action,
                 name,
@@ -324,7 +325,7 @@ impl<'a> Change<'a> {
                     let problem = format!(
                         "{name} is there already, with other values: {differences}; `{set}` changes them"
                     );
-                    Err(invalid(T::FIELD, problem))
+                    Err(Failure::invalid(T::FIELD, problem))
                 }
             },
             (Action::Set, None) => place(list, self.name).map(drop),
@@ -369,22 +370,18 @@ fn written<T: Listed>(item: &T) -> Fields {
 /// What `fields` say, as the spec has it.
 fn typed<T: Listed>(fields: Fields) -> Result<T, Failure> {
     let read = serde_json::from_value(Value::Object(fields));
-    read.map_err(|error| invalid("fields", error.to_string()))
+    read.map_err(|error| Failure::invalid("fields", error.to_string()))
 }
 
 fn key(name: &'static str) -> Component<'static> {
     Component::Key(name.into())
 }
 
-fn invalid(field: &'static str, problem: String) -> Failure {
-    Failure::InvalidArgument { field, problem }
-}
-
 fn too_special(why: &str) -> Failure {
     let problem = format!(
         "the spec's text is written in a way in which one part cannot be changed alone ({why}): change it by `hafleet spec get` and `hafleet apply`"
     );
-    invalid("edits", problem)
+    Failure::invalid("edits", problem)
 }
 
 /// What the history says of `edits` if nobody says more.

@@ -6,7 +6,7 @@ use serde_json::Value;
 use yamlpatch::{Op, Patch, apply_yaml_patches};
 use yamlpath::{Component, Document, Route};
 
-use super::{Fields, Listed as _, invalid, too_special};
+use super::{Fields, Listed as _, too_special};
 
 /// The most values of a part that stands on one line.
 const MAX_VALUES: usize = 100_000;
@@ -37,7 +37,7 @@ impl Text {
     fn document(&self) -> Result<Document, Failure> {
         let read = Document::new(self.text.as_str());
         read.map_err(|error| match self.text.lines().count() {
-            lines if lines > MAX_LINES => invalid(
+            lines if lines > MAX_LINES => Failure::invalid(
                 "edits",
                 format!(
                     "the spec has {lines} lines, and commands can change a part of one that has up to {MAX_LINES}: change its text and \
@@ -266,5 +266,5 @@ fn parsed(part: &str) -> Result<Value, Failure> {
 }
 
 fn yaml(value: &Value) -> Result<yaml_serde::Value, Failure> {
-    yaml_serde::to_value(value).map_err(|error| invalid("fields", error.to_string()))
+    yaml_serde::to_value(value).map_err(|error| Failure::invalid("fields", error.to_string()))
 }

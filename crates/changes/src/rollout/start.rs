@@ -42,10 +42,10 @@ impl Rollouts {
         let base = self.fleet.specs.document().ok_or(Failure::NoSpec)?;
         let expected = expected.unwrap_or_else(|| base.revision());
         expect_spec(expected, &base)?;
-        let wrong = |field, problem: String| Failure::InvalidArgument { field, problem };
+
         if base.body() == spec {
             let words = format!("it is the fleet's spec {expected} already");
-            return Err(wrong("spec", words));
+            return Err(Failure::invalid("spec", words));
         }
         let validated = self
             .validator
@@ -65,7 +65,7 @@ impl Rollouts {
             let words = format!(
                 "{bytes} bytes differ from the fleet's spec, and {most} can be tried: try it in parts"
             );
-            return Err(wrong("spec", words));
+            return Err(Failure::invalid("spec", words));
         }
         keep_serving(&self.fleet, spec, &trial.provenance.author).await;
         let before = self.fleet.rollout();
@@ -125,9 +125,8 @@ impl Rollouts {
         }
         let eligible = self.eligible(spec).await;
         let chosen = eligible.iter().min_by_key(|one| (one.rank(), &one.node));
-        let chosen = chosen.ok_or_else(|| Failure::InvalidArgument {
-            field: "node_ids",
-            problem: "no live load balancer follows the fleet".to_owned(),
+        let chosen = chosen.ok_or_else(|| {
+            Failure::invalid("node_ids", "no live load balancer follows the fleet")
         })?;
         Ok([chosen.node.clone()].into())
     }
@@ -179,10 +178,7 @@ impl Rollouts {
 pub(crate) fn obstacle(member: &Member) -> Option<Failure> {
     let report = &member.report;
     let id = &report.id;
-    let wrong = |problem: String| {
-        let field = "node_ids";
-        Some(Failure::InvalidArgument { field, problem })
-    };
+    let wrong = |problem: String| Some(Failure::invalid("node_ids", problem));
     match &report.own_configuration {
         _ if report.is_witness => wrong(format!("{id} is a witness, which has no HAProxy")),
         _ if !member.liveness.is_live() => wrong(format!("{id} does not answer")),

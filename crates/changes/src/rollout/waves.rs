@@ -333,9 +333,9 @@ pub(crate) fn expect_digest(rollout: &Rollout, expected: &str) -> Result<(), Fai
     let expected: Option<Digest> = optional("expected_digest", expected)?;
     match expected.is_none_or(|expected| rollout.given == expected) {
         true => Ok(()),
-        false => Err(Failure::InvalidArgument {
-            field: "expected_digest",
-            problem: "another spec is being tried by now: look at `hafleet rollout`".to_owned(),
-        }),
+        false => Err(Failure::invalid(
+            "expected_digest",
+            "another spec is being tried by now: look at `hafleet rollout`",
+        )),
     }
 }

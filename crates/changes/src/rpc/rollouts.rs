@@ -1,4 +1,5 @@
 //! The RPC handlers that start, show, promote, pause and abort rollouts.
+#![expect(missing_docs, reason = "admin.proto documents the RPCs")]
 
 use std::time::Duration;
 
@@ -22,7 +23,6 @@ use crate::rollout_store::node_names;
 /// When nodes run the fleet's spec again if nobody says more.
 const LASTING: Duration = Duration::from_secs(3_600);
 
-/// Handles `StartRollout`.
 pub async fn start(
     rollouts: &Rollouts,
     request: Request<v1::StartRolloutRequest>,
@@ -60,7 +60,6 @@ pub async fn start(
     }))
 }
 
-/// Handles `GetRollout`.
 pub async fn get(
     rollouts: &Rollouts,
     request: Request<v1::GetRolloutRequest>,
@@ -119,7 +118,6 @@ pub async fn get(
     }))
 }
 
-/// Handles `PromoteRollout`.
 pub async fn promote(
     rollouts: &Rollouts,
     request: Request<v1::PromoteRolloutRequest>,
@@ -148,7 +146,6 @@ pub async fn promote(
     ))
 }
 
-/// Handles `PauseRollout`.
 pub async fn pause(
     rollouts: &Rollouts,
     request: Request<v1::PauseRolloutRequest>,
@@ -163,7 +160,6 @@ pub async fn pause(
     Ok(written.await?.answer(&note))
 }
 
-/// Handles `ResumeRollout`.
 pub async fn resume(
     rollouts: &Rollouts,
     request: Request<v1::ResumeRolloutRequest>,
@@ -178,7 +174,6 @@ pub async fn resume(
     Ok(written.await?.answer(&note))
 }
 
-/// Handles `AbortRollout`.
 pub async fn abort(
     rollouts: &Rollouts,
     request: Request<v1::AbortRolloutRequest>,

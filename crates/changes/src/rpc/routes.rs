@@ -67,10 +67,10 @@ async fn elsewhere<A: Admin>(
     request: v1::GetRouteRequest,
 ) -> Answer<v1::GetRouteResponse> {
     if !request.node_id.is_empty() {
-        return Err(Failure::InvalidArgument {
-            field: "node_id",
-            problem: format!("{} is a witness, which has no HAProxy", fleet.node),
-        }
+        return Err(Failure::invalid(
+            "node_id",
+            format!("{} is a witness, which has no HAProxy", fleet.node),
+        )
         .into());
     }
     let mut reasons = Vec::new();
@@ -116,10 +116,7 @@ fn asked(request: v1::GetRouteRequest) -> Result<RouteTest, Failure> {
 fn wrong(named: &str, problem: String) -> Failure {
     let mut fields = ["method", "headers", "from", "to"].into_iter();
     let field = fields.find(|field| *field == named);
-    Failure::InvalidArgument {
-        field: field.unwrap_or("url"),
-        problem,
-    }
+    Failure::invalid(field.unwrap_or("url"), problem)
 }
 
 /// What the API says of `way`.

@@ -1,4 +1,5 @@
 //! The RPC handlers that check, render, apply, edit and read specs.
+#![expect(missing_docs, reason = "admin.proto documents the RPCs")]
 
 use std::sync::Arc;
 
@@ -20,7 +21,6 @@ use crate::edit::files::{Entries, entries};
 use crate::rollout::status::taken_back_message;
 use crate::rollout::waves::ApplyOptions;
 
-/// Handles `CheckSpec`.
 pub async fn check(
     changes: &Changes,
     request: Request<v1::CheckSpecRequest>,
@@ -70,7 +70,6 @@ pub(crate) fn audit_proposal<T>(request: &Request<T>, spec: &str) {
     }
 }
 
-/// Handles `RenderSpec`.
 pub async fn render(
     changes: &Changes,
     request: Request<v1::RenderSpecRequest>,
@@ -108,7 +107,6 @@ pub async fn render(
     }))
 }
 
-/// Handles `ApplySpec`.
 pub async fn apply(
     changes: &Changes,
     request: Request<v1::ApplySpecRequest>,
@@ -133,12 +131,11 @@ pub async fn apply(
     Ok(
         match changes.apply(proposal, intent.after(request.spent)).await? {
             Applied::Committed(written) => written.answer(&note),
-            Applied::Staged(response) => Response::new(response),
+            Applied::Staged(response) => Response::new(*response),
         },
     )
 }
 
-/// Handles `EditSpec`.
 pub async fn edit(
     changes: &Changes,
     request: Request<v1::EditSpecRequest>,
@@ -159,7 +156,6 @@ pub async fn edit(
     Ok(written.answer(&note))
 }
 
-/// Handles `RollbackSpec`.
 pub async fn rollback(
     changes: &Changes,
     request: Request<v1::RollbackSpecRequest>,
@@ -196,7 +192,6 @@ pub async fn rollback(
     Ok(written.answer(&note))
 }
 
-/// Handles `GetSpec`.
 pub async fn get(
     fleet: &Fleet,
     request: Request<v1::GetSpecRequest>,
@@ -209,7 +204,6 @@ pub async fn get(
     }))
 }
 
-/// Handles `ListSpecHistory`.
 pub async fn history(
     changes: &Changes,
     request: Request<v1::ListSpecHistoryRequest>,
@@ -237,7 +231,6 @@ pub async fn history(
     }))
 }
 
-/// Handles `DiffSpec`.
 pub async fn diff(
     changes: &Changes,
     request: Request<v1::DiffSpecRequest>,
@@ -264,13 +257,11 @@ pub async fn diff(
     }))
 }
 
-/// Handles `GetSpecSchema`.
 pub async fn schema(_: Request<v1::GetSpecSchemaRequest>) -> Answer<v1::GetSpecSchemaResponse> {
     let json_schema = Spec::json_schema().to_string();
     Ok(Response::new(v1::GetSpecSchemaResponse { json_schema }))
 }
 
-/// Handles `GetSpecFiles`.
 pub async fn files(
     fleet: &Fleet,
     request: Request<v1::GetSpecFilesRequest>,
@@ -311,10 +302,10 @@ pub async fn files(
             true => "it has none".to_owned(),
             false => format!("it has {}", there.join(", ")),
         };
-        return Err(Failure::InvalidArgument {
-            field: "name",
-            problem: format!("there is no file {name:?} in the spec: {there}"),
-        }
+        return Err(Failure::invalid(
+            "name",
+            format!("there is no file {name:?} in the spec: {there}"),
+        )
         .into());
     }
     Ok(Response::new(v1::GetSpecFilesResponse {

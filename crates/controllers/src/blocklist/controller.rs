@@ -1,7 +1,6 @@
 //! Applies the blocklist to the local HAProxy, without waiting for any other change. Each node expires blocks by itself.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use hafleet_dataplane::ListsCache;
 use hafleet_haproxy::{BlockError, Blocker, ProcessId};
@@ -11,11 +10,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// What others change in HAProxy's map is put right at this pace.
-pub const PACE: Pace = Pace {
-    interval: Duration::from_secs(10),
-    first_pause: Duration::from_millis(200),
-    longest_pause: Duration::from_secs(10),
-};
+pub const PACE: Pace = Pace::every_ms(10_000).backoff_ms(200, 10_000);
 
 /// What of the blocks this node's HAProxy has.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

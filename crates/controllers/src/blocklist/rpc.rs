@@ -1,4 +1,5 @@
 //! Clients that every HAProxy refuses: who is blocked, and who is no longer.
+#![expect(missing_docs, reason = "admin.proto documents the RPCs")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
@@ -25,7 +26,6 @@ use super::controller::Blocklist;
 /// How long a node may take to have its HAProxy refuse whom a revision names, before that is told.
 const EFFECT: Duration = Duration::from_secs(2);
 
-/// Handles `BlockNetworks`.
 pub async fn block(
     blocklist: &Blocklist,
     request: Request<v1::BlockNetworksRequest>,
@@ -66,7 +66,6 @@ pub async fn block(
         .await
 }
 
-/// Handles `UnblockNetworks`.
 pub async fn unblock(
     blocklist: &Blocklist,
     request: Request<v1::UnblockNetworksRequest>,
@@ -89,19 +88,15 @@ pub async fn unblock(
             Some((network, wider.or(narrower)?))
         });
         match left.next() {
-            Some((network, wider)) => Err(Failure::InvalidArgument {
-                field: "networks",
-                problem: format!(
+            Some((network, wider)) => Err(Failure::invalid("networks", format!(
                     "{wider} is blocked as well, and keeps addresses of {network} out: unblock it too"
-                ),
-            }),
+                ))),
             None => Ok(blocked.len() < before),
         }
     })
     .await
 }
 
-/// Handles `ListBlocks`.
 pub async fn list(
     blocklist: &Blocklist,
     request: Request<v1::ListBlocksRequest>,
@@ -129,10 +124,8 @@ fn networks(texts: &[String]) -> Result<Vec<Network>, Failure> {
     }
     let mut networks = Vec::new();
     for text in texts {
-        let parsed = parse_networks(text).map_err(|error| Failure::InvalidArgument {
-            field: "networks",
-            problem: error.to_string(),
-        })?;
+        let parsed = parse_networks(text)
+            .map_err(|error| Failure::invalid("networks", error.to_string()))?;
         networks.extend(parsed.into_iter().map(Network::of_client));
     }
     Ok(networks)
@@ -141,13 +134,13 @@ fn networks(texts: &[String]) -> Result<Vec<Network>, Failure> {
 /// Rejects an oversized request before its comment is copied for each network.
 fn check_size(networks: &[Network], comment: &str) -> Result<(), Failure> {
     if comment.len() > MAX_COMMENT_LEN {
-        return Err(Failure::InvalidArgument {
-            field: "comment",
-            problem: format!(
+        return Err(Failure::invalid(
+            "comment",
+            format!(
                 "it has {} bytes, and the limit is {MAX_COMMENT_LEN}: shorten it",
                 comment.len()
             ),
-        });
+        ));
     }
     match networks.iter().collect::<BTreeSet<_>>().len() {
         0..=MAX_BLOCKS => Ok(()),
@@ -338,11 +331,11 @@ impl Blocklist {
 }
 
 fn too_many(error: &BodyError) -> Failure {
-    Failure::InvalidArgument {
-        field: "networks",
-        problem: format!(
+    Failure::invalid(
+        "networks",
+        format!(
             "{}; a longer list belongs into a file of the spec, which `access.deny_file` names",
             with_causes(error)
         ),
-    }
+    )
 }

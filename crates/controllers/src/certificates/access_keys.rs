@@ -1,4 +1,5 @@
 //! The access keys of programs: made, removed, and told without their secrets.
+#![expect(missing_docs, reason = "admin.proto documents the RPCs")]
 
 use hafleet_api::call::{Answer, Intent, received, required};
 use hafleet_api::{Failure, v1};
@@ -12,7 +13,6 @@ use super::writer::{CertificateChange, CertificateWriter};
 /// Shorter secrets can be guessed.
 const MIN_SECRET_LEN: usize = 20;
 
-/// Handles `PutAccessKey`.
 pub async fn put(
     writer: &CertificateWriter,
     credentials: &Credentials,
@@ -21,10 +21,7 @@ pub async fn put(
     let (note, author, request) = received(request)?;
     note.about(request.access_key_id.as_str());
     let id: CertificateName = required("access_key_id", &request.access_key_id)?;
-    let refused = |field, problem: &str| Failure::InvalidArgument {
-        field,
-        problem: problem.to_owned(),
-    };
+
     let is_id = (16..=128).contains(&id.as_str().len())
         && id
             .as_str()
@@ -32,16 +29,16 @@ pub async fn put(
             .all(|byte| byte.is_ascii_uppercase() || byte.is_ascii_digit());
     if !is_id {
         let problem = "an id is of 16 to 128 upper case letters and digits";
-        Err(refused("access_key_id", problem))?;
+        Err(Failure::invalid("access_key_id", problem))?;
     }
     let is_secret = request.secret.len() >= MIN_SECRET_LEN
         && request.secret.bytes().all(|byte| byte.is_ascii_graphic());
     if !is_secret {
         let problem = format!("a secret has at least {MIN_SECRET_LEN} letters, digits and signs");
-        Err(refused("secret", &problem))?;
+        Err(Failure::invalid("secret", problem))?;
     }
     let vouched = credentials.vouch_for_holder(&request.certificate);
-    vouched.map_err(|problem| refused("certificate", &problem))?;
+    vouched.map_err(|problem| Failure::invalid("certificate", problem))?;
     let change = CertificateChange::PutAccessKey(AccessKey {
         secret: Confidential::new(request.secret),
         certificate: request.certificate,
@@ -51,7 +48,6 @@ pub async fn put(
     Ok(written.answer(&note))
 }
 
-/// Handles `RemoveAccessKey`.
 pub async fn remove(
     writer: &CertificateWriter,
     request: Request<v1::RemoveAccessKeyRequest>,
@@ -65,7 +61,6 @@ pub async fn remove(
     Ok(written.answer(&note))
 }
 
-/// Handles `ListAccessKeys`.
 pub async fn list(
     fleet: &Fleet,
     credentials: &Credentials,

@@ -1,4 +1,5 @@
 //! The fleet's certificates: what callers are told of them and ask of them. Nothing that is told has a key in it.
+#![expect(missing_docs, reason = "admin.proto documents the RPCs")]
 
 use hafleet_api::call::{Answer, Intent, caller, received, required};
 use hafleet_api::convert::timestamp;
@@ -15,7 +16,6 @@ use super::writer::{CertificateChange, CertificateWriter, Uses};
 /// A certificate that can be read, or why it cannot.
 pub type ReadBundle = Result<Bundle, String>;
 
-/// Handles `ListCertificates`.
 pub async fn list(
     writer: &CertificateWriter,
     permits: &Permits,
@@ -37,7 +37,6 @@ pub async fn list(
     }))
 }
 
-/// Handles `GetCertificate`.
 pub async fn get(
     writer: &CertificateWriter,
     permits: &Permits,
@@ -51,7 +50,6 @@ pub async fn get(
     Ok(Response::new(info(&name, read(pem), &uses)))
 }
 
-/// Handles `PutCertificate`.
 pub async fn put(
     writer: &CertificateWriter,
     request: Request<v1::PutCertificateRequest>,
@@ -68,7 +66,6 @@ pub async fn put(
     Ok(written.answer(&note))
 }
 
-/// Handles `RemoveCertificate`.
 pub async fn remove(
     writer: &CertificateWriter,
     request: Request<v1::RemoveCertificateRequest>,
@@ -84,7 +81,6 @@ pub async fn remove(
     Ok(written.answer(&note))
 }
 
-/// Handles `RotateSecretsKey`.
 pub async fn rotate_key(
     writer: &CertificateWriter,
     request: Request<v1::RotateSecretsKeyRequest>,

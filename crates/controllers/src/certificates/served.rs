@@ -21,11 +21,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 /// Between two looks.
-pub const PACE: Pace = Pace {
-    interval: Duration::from_secs(60),
-    first_pause: Duration::from_secs(5),
-    longest_pause: Duration::from_secs(60),
-};
+pub const PACE: Pace = Pace::every_ms(60_000).backoff_ms(5_000, 60_000);
 /// HAProxy takes another certificate some moments after the fleet has it: so many looks follow a change, so long after each other.
 const LOOKS: u32 = 3;
 const SOON_AFTER: Duration = Duration::from_secs(3);

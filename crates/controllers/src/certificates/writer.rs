@@ -133,10 +133,7 @@ impl CertificateWriter {
     /// Encrypts all secrets under a new key, and renews the key of the ACME account.
     pub(crate) async fn rotate_key(&self, intent: &Intent) -> Result<Written, Failure> {
         self.fleet.expect_leader()?;
-        let refused = |problem: &str| Failure::InvalidArgument {
-            field: "key",
-            problem: problem.to_owned(),
-        };
+        let refused = |problem: &str| Failure::invalid("key", problem);
         let draft = |current: Option<Arc<Document>>| -> Result<Option<Draft>, Failure> {
             let Some(current) = current else {
                 return Ok(None);
@@ -176,10 +173,7 @@ impl CertificateWriter {
         replace: bool,
         intent: &Intent,
     ) -> Result<Written, Failure> {
-        let refused = |problem: String| Failure::InvalidArgument {
-            field: "certificate_pem",
-            problem,
-        };
+        let refused = |problem: String| Failure::invalid("certificate_pem", problem);
         if !issuer.is_fleets() || !credentials.vouch_for_issuer(issuer) {
             let problem = "no authority of this fleet has signed it as an issuer of the whole fleet, or it has taken it back: make one with `hafleet pki issuer`";
             return Err(refused(problem.to_owned()));
@@ -210,10 +204,7 @@ impl CertificateWriter {
         let CertificateChange::Put { pem, allow_expired } = change else {
             return Ok(None);
         };
-        let refused = |problem: String| Failure::InvalidArgument {
-            field: "pem",
-            problem,
-        };
+        let refused = |problem: String| Failure::invalid("pem", problem);
         let bundle = Bundle::read([pem.expose()]).map_err(|error| refused(error.to_string()))?;
         if !allow_expired {
             let timely = bundle.check_time(Timestamp::now());
@@ -253,43 +244,36 @@ impl CertificateWriter {
                 true
             }
             (CertificateChange::Put { .. }, Some(_)) if self.is_renewed(secrets, name) => {
-                return Err(Failure::InvalidArgument {
-                    field: "name",
-                    problem: format!(
+                return Err(Failure::invalid(
+                    "name",
+                    format!(
                         "the fleet renews {name} by itself, and would replace yours: take it out of `certificates` in the spec first, or choose another name"
                     ),
-                });
+                ));
             }
             (CertificateChange::Put { .. }, Some(bundle)) => {
                 let put = secrets.put(name.clone(), bundle.pem().clone());
-                put.map_err(|error| Failure::InvalidArgument {
-                    field: "pem",
-                    problem: error.to_string(),
-                })?
+                put.map_err(|error| Failure::invalid("pem", error.to_string()))?
             }
             (CertificateChange::Put { .. }, None) => false,
             (CertificateChange::PutAccessKey(key), _) => {
                 let put = secrets.put_access_key(name.clone(), key.clone());
-                put.map_err(|error| Failure::InvalidArgument {
-                    field: "access_key_id",
-                    problem: error.to_string(),
-                })?
+                put.map_err(|error| Failure::invalid("access_key_id", error.to_string()))?
             }
             (CertificateChange::PutIssuer { issuer, replace }, _) => {
                 let is_wanted = *replace || secrets.issuer().is_none();
                 let put = is_wanted.then(|| secrets.put_issuer(issuer.clone()));
-                let put = put.transpose().map_err(|error| Failure::InvalidArgument {
-                    field: "certificate_pem",
-                    problem: error.to_string(),
-                })?;
+                let put = put
+                    .transpose()
+                    .map_err(|error| Failure::invalid("certificate_pem", error.to_string()))?;
                 put.unwrap_or(false)
             }
             (CertificateChange::RemoveAccessKey, _) => {
                 if !secrets.remove_access_key(name) {
-                    return Err(Failure::InvalidArgument {
-                        field: "access_key_id",
-                        problem: format!("there is no {name}; `hafleet elb key list` shows all"),
-                    });
+                    return Err(Failure::invalid(
+                        "access_key_id",
+                        format!("there is no {name}; `hafleet elb key list` shows all"),
+                    ));
                 }
                 true
             }

@@ -2,7 +2,6 @@
 //! while nobody leads: whoever leads next is told at once.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use hafleet_cluster::{Cluster, View};
 use hafleet_discovery::docker::{DockerEngine, DockerSource};
@@ -17,11 +16,7 @@ use super::container_messages::said_of;
 use super::requests::{DiscoveryHandle, Request};
 
 /// The engine's events tell of changes; a leader that did not take what it was told is told again soon.
-pub const PACE: Pace = Pace {
-    interval: Duration::from_secs(30),
-    first_pause: Duration::from_millis(200),
-    longest_pause: Duration::from_secs(5),
-};
+pub const PACE: Pace = Pace::every_ms(30_000).backoff_ms(200, 5_000);
 
 /// Containers of this node, on their way to the leader.
 pub struct ContainersLoop {

@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::future::OptionFuture;
 use hafleet_api::call::Intent;
@@ -30,11 +29,7 @@ use crate::fitness::Fitness;
 use crate::fitness::resources::ResourceKind;
 
 /// Sources tell of themselves; the timer is for what nobody tells of. A write that failed is tried again soon.
-pub const PACE: Pace = Pace {
-    interval: Duration::from_secs(5),
-    first_pause: Duration::from_millis(500),
-    longest_pause: Duration::from_secs(10),
-};
+pub const PACE: Pace = Pace::every_ms(5_000).backoff_ms(500, 10_000);
 
 const CONDITIONS: &[MachineTrouble] = &[
     MachineTrouble::Sources,

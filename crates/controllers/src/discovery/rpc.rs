@@ -49,12 +49,9 @@ pub async fn confirm(
     let confirmed = confirmed.map_err(late)?.map_err(|error| match error {
         Unconfirmed::NotLeading => has_just_begun(),
         Unconfirmed::UnknownBackend { known } => unknown(&backend, &known),
-        Unconfirmed::Changed { going } => Failure::InvalidArgument {
-            field: "expected",
-            problem: format!(
+        Unconfirmed::Changed { going } => Failure::invalid("expected", format!(
                 "{going} servers of {backend} would go now, and not these: look at `hafleet sources` again"
-            ),
-        },
+            )),
         Unconfirmed::Unwritten(reason) => Failure::Internal(reason),
     });
     let Confirmed { gone, header } = confirmed?;
@@ -71,15 +68,13 @@ pub async fn publish(
     request: Request<v1::PublishFoundRequest>,
 ) -> Answer<v1::PublishFoundResponse> {
     let node = calling_node(&request)?;
-    let said = request.into_inner().said.ok_or(Failure::InvalidArgument {
-        field: "said",
-        problem: "it is missing".into(),
-    })?;
+    let said = request
+        .into_inner()
+        .said
+        .ok_or(Failure::invalid("said", "it is missing"))?;
     fleet.expect_leader()?;
-    let result = answer_of(said, node.as_str()).map_err(|error| Failure::InvalidArgument {
-        field: "found",
-        problem: error.to_string(),
-    })?;
+    let result = answer_of(said, node.as_str())
+        .map_err(|error| Failure::invalid("found", error.to_string()))?;
     discovery.ask(Asked::Publish { node, result });
     Ok(Response::new(v1::PublishFoundResponse {}))
 }
@@ -92,8 +87,5 @@ fn unknown(backend: &str, known: &[String]) -> Failure {
             known.join(", ")
         ),
     };
-    Failure::InvalidArgument {
-        field: "backend",
-        problem,
-    }
+    Failure::invalid("backend", problem)
 }

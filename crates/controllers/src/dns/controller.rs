@@ -31,11 +31,7 @@ use crate::fitness::resources::ResourceKind;
 use crate::fitness::rule::Inability;
 
 /// Changes of the fleet are seen as they come; the timer is for listeners that fall silent.
-pub const PACE: Pace = Pace {
-    interval: Duration::from_secs(2),
-    first_pause: Duration::from_secs(1),
-    longest_pause: Duration::from_secs(10),
-};
+pub const PACE: Pace = Pace::every_ms(2_000).backoff_ms(1_000, 10_000);
 
 /// How soon a node in doubt is looked at again.
 const IN_DOUBT: Duration = Duration::from_millis(500);

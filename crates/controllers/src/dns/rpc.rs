@@ -1,4 +1,5 @@
 //! Names in DNS: what callers are told of them and may do to them; all of it is the leader's.
+#![expect(missing_docs, reason = "admin.proto documents the RPCs")]
 
 use std::time::Duration;
 
@@ -15,7 +16,6 @@ use crate::task_handle::has_just_begun;
 /// How long providers may take. Less than what who forwards a call waits.
 const PROVIDERS_TIMEOUT: Duration = Duration::from_secs(11);
 
-/// Handles `ListDns`.
 pub async fn list(
     fleet: &Fleet,
     dns: &DnsHandle,
@@ -26,7 +26,6 @@ pub async fn list(
     Ok(Response::new(status))
 }
 
-/// Handles `PlanDns`.
 pub async fn plan(
     fleet: &Fleet,
     dns: &DnsHandle,
@@ -37,7 +36,6 @@ pub async fn plan(
     Ok(Response::new(plan_of(plan)))
 }
 
-/// Handles `AdoptDns`.
 pub async fn adopt(
     fleet: &Fleet,
     dns: &DnsHandle,
@@ -52,7 +50,6 @@ pub async fn adopt(
     Ok(Response::new(v1::AdoptDnsResponse {}))
 }
 
-/// Handles `ReleaseDns`.
 pub async fn release(
     fleet: &Fleet,
     dns: &DnsHandle,
@@ -75,15 +72,8 @@ async fn done<T>(work: impl Future<Output = Result<T, Undone>>) -> Result<T, Fai
     let done = tokio::time::timeout(PROVIDERS_TIMEOUT, work).await;
     done.map_err(late)?.map_err(|undone| match undone {
         Undone::NotLeading => has_just_begun(),
-        Undone::NothingPublished => invalid("the spec publishes nothing in DNS".to_owned()),
+        Undone::NothingPublished => Failure::invalid("name", "the spec publishes nothing in DNS"),
         Undone::Refused(OperateError::Provider(error)) => Failure::Internal(error.to_string()),
-        Undone::Refused(error) => invalid(error.to_string()),
+        Undone::Refused(error) => Failure::invalid("name", error.to_string()),
     })
-}
-
-fn invalid(problem: String) -> Failure {
-    Failure::InvalidArgument {
-        field: "name",
-        problem,
-    }
 }

@@ -28,11 +28,7 @@ use resources::{RequiredResources, Resource, ResourceKind};
 use rule::{Inability, Job, Rule};
 
 /// What the jobs say and what the view shows is seen as it comes.
-pub const PACE: Pace = Pace {
-    interval: Duration::from_secs(3),
-    first_pause: Duration::from_secs(1),
-    longest_pause: Duration::from_secs(5),
-};
+pub const PACE: Pace = Pace::every_ms(3_000).backoff_ms(1_000, 5_000);
 
 /// The room that an agent needs on its disk: for a configuration to check, and for what the store grows by.
 pub const ROOM_BYTES: usize = 64 * 1024;

@@ -21,11 +21,7 @@ use super::instances::Instances;
 use super::plan::{self, Step};
 
 /// The view wakes it; the timer is for those who are dead for longer and longer, and for EC2.
-pub const PACE: Pace = Pace {
-    interval: Duration::from_secs(5),
-    first_pause: Duration::from_secs(2),
-    longest_pause: Duration::from_secs(30),
-};
+pub const PACE: Pace = Pace::every_ms(5_000).backoff_ms(2_000, 30_000);
 
 /// Until the last change is looked at again, where no majority is known to have it.
 const UNSETTLED: Duration = Duration::from_secs(2);

@@ -205,12 +205,12 @@ impl By<'_> {
 }
 
 fn two_ends(path: &ServerPath, other: &str) -> Failure {
-    Failure::InvalidArgument {
-        field: "lasting",
-        problem: format!(
+    Failure::invalid(
+        "lasting",
+        format!(
             "{path} has {other} by hand too, and both end together: leave the time out, or take {other} back first"
         ),
-    }
+    )
 }
 
 fn expect_node(holding: &Overrides, node: &NodeId, known: &Known) -> Result<(), Failure> {
@@ -223,10 +223,10 @@ fn expect_node(holding: &Overrides, node: &NodeId, known: &Known) -> Result<(), 
 fn unknown_node(node: &NodeId, known: &Known) -> Failure {
     let names = known.nodes.iter().map(|known| known.id.as_str());
     let names = offer(node.as_str(), names);
-    Failure::InvalidArgument {
-        field: "node_id",
-        problem: format!("there is no node {node}; there are {names}"),
-    }
+    Failure::invalid(
+        "node_id",
+        format!("there is no node {node}; there are {names}"),
+    )
 }
 
 fn unknown_conflict(kind: DocumentKind, revision: Revision, known: &Known) -> Failure {
@@ -241,10 +241,10 @@ fn unknown_conflict(kind: DocumentKind, revision: Revision, known: &Known) -> Fa
             offer(&revision.to_string(), revisions.iter().map(String::as_str))
         ),
     };
-    Failure::InvalidArgument {
-        field: "revision",
-        problem: format!("{revision} is no conflict of {kind}; {words}"),
-    }
+    Failure::invalid(
+        "revision",
+        format!("{revision} is no conflict of {kind}; {words}"),
+    )
 }
 
 fn expect_server(
@@ -253,10 +253,9 @@ fn expect_server(
     servers: &KnownServers,
 ) -> Result<(), Failure> {
     match servers.lack_of(path) {
-        Some(problem) if !holding.servers.contains_key(path) => Err(Failure::InvalidArgument {
-            field: "server",
-            problem,
-        }),
+        Some(problem) if !holding.servers.contains_key(path) => {
+            Err(Failure::invalid("server", problem))
+        }
         _ => Ok(()),
     }
 }
@@ -269,12 +268,12 @@ fn expect_weight_is_ours(
     if weight.is_none() || !servers.is_written(path) {
         return Ok(());
     }
-    Err(Failure::InvalidArgument {
-        field: "server",
-        problem: format!(
+    Err(Failure::invalid(
+        "server",
+        format!(
             "{path} stands in raw text or a template, which gives it its weight: change it there"
         ),
-    })
+    ))
 }
 
 /// What was done, for the history.

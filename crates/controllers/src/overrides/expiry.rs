@@ -17,11 +17,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// The loop sleeps until something is over; the timer is for when that turns out to be earlier.
-pub const PACE: Pace = Pace {
-    interval: Duration::from_secs(30),
-    first_pause: Duration::from_secs(5),
-    longest_pause: Duration::from_secs(60),
-};
+pub const PACE: Pace = Pace::every_ms(30_000).backoff_ms(5_000, 60_000);
 
 /// How long what is over stays in the document: for longer than clocks may be apart that count as equal.
 const LINGER: Duration = Duration::from_secs(3);

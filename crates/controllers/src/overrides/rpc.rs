@@ -1,4 +1,5 @@
 //! What operators do by hand: what callers are told of it, and what they ask.
+#![expect(missing_docs, reason = "admin.proto documents the RPCs")]
 
 use std::time::Duration;
 
@@ -23,7 +24,6 @@ use super::targets::{Known, KnownNode, KnownServers};
 /// How long a node may take to say what it has.
 const LOOK: Duration = Duration::from_secs(2);
 
-/// Handles `ListOverrides`.
 pub async fn list(
     local: &LocalNode,
     _: Request<v1::ListOverridesRequest>,
@@ -63,7 +63,6 @@ pub async fn list(
     }))
 }
 
-/// Handles `DrainNode`.
 pub async fn drain(
     local: &LocalNode,
     request: Request<v1::DrainNodeRequest>,
@@ -73,7 +72,6 @@ pub async fn drain(
     write_override(local, OverrideWrite::drain(author, request)?, None, &note).await
 }
 
-/// Handles `UndrainNode`.
 pub async fn undrain(
     local: &LocalNode,
     request: Request<v1::UndrainNodeRequest>,
@@ -83,7 +81,6 @@ pub async fn undrain(
     write_override(local, OverrideWrite::undrain(author, request)?, None, &note).await
 }
 
-/// Handles `SetServerState`.
 pub async fn state<A: Admin>(
     local: &LocalNode,
     client: &OwnClient<A>,
@@ -106,7 +103,6 @@ pub async fn state<A: Admin>(
     write_override(local, write, taken_out, &note).await
 }
 
-/// Handles `SetServerWeight`.
 pub async fn weight(
     local: &LocalNode,
     request: Request<v1::SetServerWeightRequest>,
@@ -116,7 +112,6 @@ pub async fn weight(
     write_override(local, OverrideWrite::weight(author, request)?, None, &note).await
 }
 
-/// Handles `ForgetNode`.
 pub async fn forget(
     local: &LocalNode,
     request: Request<v1::ForgetNodeRequest>,
@@ -126,7 +121,6 @@ pub async fn forget(
     write_override(local, OverrideWrite::forget(author, request)?, None, &note).await
 }
 
-/// Handles `DismissConflict`.
 pub async fn dismiss(
     local: &LocalNode,
     request: Request<v1::DismissConflictRequest>,

@@ -18,11 +18,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Counts go to the leader and back at this pace.
-pub const PACE: Pace = Pace {
-    interval: Duration::from_secs(1),
-    first_pause: Duration::from_secs(1),
-    longest_pause: Duration::from_secs(5),
-};
+pub const PACE: Pace = Pace::every_ms(1_000).backoff_ms(1_000, 5_000);
 
 /// What a node counted before is nothing that counts now.
 const STALE: Duration = Duration::from_secs(3);

@@ -17,11 +17,8 @@ pub async fn share(
 ) -> Answer<v1::ShareCountsResponse> {
     let node = calling_node(&request)?;
     fleet.expect_leader()?;
-    let counted =
-        from_messages(request.into_inner().limits).map_err(|problem| Failure::InvalidArgument {
-            field: "limits",
-            problem,
-        })?;
+    let counted = from_messages(request.into_inner().limits)
+        .map_err(|problem| Failure::invalid("limits", problem))?;
     let others = counts.exchange(node, counted, Instant::now());
     Ok(Response::new(v1::ShareCountsResponse {
         limits: to_messages(others),

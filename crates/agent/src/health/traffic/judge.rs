@@ -18,7 +18,7 @@ const CRITICAL_UNANSWERED: f64 = 0.05;
 const CRITICAL_ERRORS: (f64, u64) = (0.5, 20);
 
 /// Returns the problems with clients' requests.
-pub(crate) fn judge(scene: &Scene<'_>) -> Vec<Problem> {
+pub(in crate::health) fn judge(scene: &Scene<'_>) -> Vec<Problem> {
     let worse = worse(scene);
     let mut problems = incidents(scene, &worse);
     problems.extend(worse.iter().map(|one| one.told(scene)));

@@ -26,11 +26,7 @@ use last_wave::LastWave;
 use poll::Poll;
 
 /// Trials begin with a change of the overrides. The timer is for writes that have failed.
-pub const PACE: Pace = Pace {
-    interval: Duration::from_secs(30),
-    first_pause: Duration::from_secs(1),
-    longest_pause: Duration::from_secs(5),
-};
+pub const PACE: Pace = Pace::every_ms(30_000).backoff_ms(1_000, 5_000);
 
 /// How long a trial may name no node: for longer than its sources are waited for.
 const WITHOUT_NODES: Duration = Duration::from_secs(60);

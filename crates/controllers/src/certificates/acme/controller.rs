@@ -27,11 +27,7 @@ use crate::certificates::writer::CertificateWriter;
 use crate::conditions::{ConditionReporter, with_reasons};
 
 /// Changes are seen as they come; the timer is for what is due.
-pub const PACE: Pace = Pace {
-    interval: Duration::from_secs(20),
-    first_pause: Duration::from_secs(1),
-    longest_pause: Duration::from_secs(60),
-};
+pub const PACE: Pace = Pace::every_ms(20_000).backoff_ms(1_000, 60_000);
 
 const CONDITIONS: &[MachineTrouble] = &[MachineTrouble::Uncertified, MachineTrouble::Unrenewed];
 

@@ -1,4 +1,5 @@
 //! Certificates that the fleet orders by itself: what callers are told of that and ask for; all of it is the leader's.
+#![expect(missing_docs, reason = "admin.proto documents the RPCs")]
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,6 @@ use super::requests::{AcmeHandle, Unordered};
 use crate::certificates::writer::CertificateWriter;
 use crate::task_handle::has_just_begun;
 
-/// Handles `ListCertificateOrders`.
 pub async fn list(
     fleet: &Fleet,
     acme: &AcmeHandle,
@@ -24,7 +24,6 @@ pub async fn list(
     Ok(Response::new(acme.status().unwrap_or_default()))
 }
 
-/// Handles `OrderCertificate`.
 pub async fn order(
     fleet: &Fleet,
     acme: &AcmeHandle,
@@ -33,10 +32,7 @@ pub async fn order(
     let (note, author, request) = received(request)?;
     let wanted = match (request.all, request.name.as_str()) {
         (true, "") => None,
-        (true, _) => Err(Failure::InvalidArgument {
-            field: "name",
-            problem: "either a name or `all`".to_owned(),
-        })?,
+        (true, _) => Err(Failure::invalid("name", "either a name or `all`"))?,
         (false, name) => Some(required::<String>("name", name)?),
     };
     note.about(wanted.as_deref().unwrap_or("all certificates"));
@@ -73,15 +69,14 @@ pub async fn order(
 }
 
 fn unordered(name: &str) -> Failure {
-    Failure::InvalidArgument {
-        field: "name",
-        problem: format!(
+    Failure::invalid(
+        "name",
+        format!(
             "the spec has no {name:?} under `certificates`, so nobody renews it but you, by `hafleet certificate put`"
         ),
-    }
+    )
 }
 
-/// Handles `ListCertificateIssuers`.
 pub async fn issuers(
     fleet: &Fleet,
     _: Request<v1::ListCertificateIssuersRequest>,
@@ -105,31 +100,27 @@ pub async fn issuers(
     }))
 }
 
-/// Handles `PutCertificateIssuer`.
 pub async fn put_issuer(
     writer: &CertificateWriter,
     request: Request<v1::PutCertificateIssuerRequest>,
 ) -> Answer<v1::WriteCertificateResponse> {
     let (note, author, request) = received(request)?;
     note.about(request.directory.as_str());
-    let refused = |field, problem: &str| Failure::InvalidArgument {
-        field,
-        problem: problem.to_owned(),
-    };
+
     let own = match request.account_key_pem.as_str() {
         "" => None,
         pem => {
             let account = account_of(&Confidential::new(pem));
-            Some(account.map_err(|error| refused("account_key_pem", &error.words))?)
+            Some(account.map_err(|error| Failure::invalid("account_key_pem", &error.words))?)
         }
     };
     let binding = match (request.key_id.as_str(), request.hmac_key.as_str()) {
         ("", "") => None,
-        ("", _) => Err(refused(
+        ("", _) => Err(Failure::invalid(
             "key_id",
             "missing: the issuer gave an id with the key",
         ))?,
-        (_, "") => Err(refused(
+        (_, "") => Err(Failure::invalid(
             "hmac_key",
             "missing: the issuer gave a key with the id",
         ))?,
@@ -140,10 +131,10 @@ pub async fn put_issuer(
     };
     if binding.is_some() != request.directory.starts_with("https://") {
         let problem = "the id and the key of a customer belong to the address of an issuer's directory, such as https://ca.example.com/acme/directory";
-        Err(refused("directory", problem))?;
+        Err(Failure::invalid("directory", problem))?;
     }
     if binding.is_none() && own.is_none() {
-        Err(refused(
+        Err(Failure::invalid(
             "key_id",
             "nothing is given: neither a customer's id and key nor an account's key",
         ))?;

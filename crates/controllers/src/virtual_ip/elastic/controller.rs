@@ -30,11 +30,7 @@ use crate::fitness::rule::Inability;
 use crate::instance::Ec2Instance;
 
 /// Changes of the fleet are seen as they come; the timer is for listeners that fall silent.
-pub const PACE: Pace = Pace {
-    interval: Duration::from_secs(2),
-    first_pause: Duration::from_secs(1),
-    longest_pause: Duration::from_secs(10),
-};
+pub const PACE: Pace = Pace::every_ms(2_000).backoff_ms(1_000, 10_000);
 
 /// How often EC2 is asked while nothing has to move. AWS meters calls.
 const LOOK: Duration = Duration::from_secs(15);

@@ -24,11 +24,7 @@ use super::keepalived::{Reached, configuration, place};
 use crate::virtual_ip::status::holders_of;
 
 /// How soon a moved address is told.
-pub const PACE: Pace = Pace {
-    interval: Duration::from_millis(500),
-    first_pause: Duration::from_secs(1),
-    longest_pause: Duration::from_secs(10),
-};
+pub const PACE: Pace = Pace::every_ms(500).backoff_ms(1_000, 10_000);
 /// A node gets no address for balance before keepalived has run there for so long: it might end again and again.
 const PROVED: Duration = Duration::from_secs(10);
 /// So long after an address has moved it may become clearer why, in milliseconds.
