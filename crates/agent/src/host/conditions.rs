@@ -22,7 +22,7 @@ use crate::config::Config;
 use crate::ports::Ports;
 
 /// Nothing here costs more than a call to the kernel.
-pub(crate) const PACE: Pace = Pace::every_ms(2_000).backoff_ms(2_000, 2_000);
+pub(crate) const PACE: Pace = Pace::every_ms(2_000);
 /// A path that is cut for less is a node that is just being restarted.
 const CUT_FOR: Duration = Duration::from_secs(4);
 /// The most paths that are named.
