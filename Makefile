@@ -66,7 +66,7 @@ test-rollouts: test-deps build ## load balancers try specs while agents die, 20 
 	  $(CARGO) nextest run --profile long --run-ignored all -p hafleet-tests --test e2e -E 'test(/^rollout_faults::/)'
 
 .PHONY: lint
-lint: format lint-workspace lint-build-reuse lint-apart ## formatting and lints of all code
+lint: format lint-workspace lint-build-reuse lint-modules lint-apart ## formatting and lints of all code
 
 .PHONY: lint-workspace
 lint-workspace: build-deps # lints of what is shipped, and of its tests
@@ -75,6 +75,10 @@ lint-workspace: build-deps # lints of what is shipped, and of its tests
 .PHONY: lint-build-reuse
 lint-build-reuse: # whether crates/workspace-hack is up to date
 	scripts/check-build-reuse
+
+.PHONY: lint-modules
+lint-modules: # whether the modules of the agent's crates are free of import cycles
+	scripts/check-module-cycles
 
 .PHONY: lint-apart
 lint-apart: build-deps # lints of the packages that are built apart from the workspace
