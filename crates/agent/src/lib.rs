@@ -38,4 +38,4 @@ pub use daemon::standalone_marker::Apart;
 pub use daemon::tasks::Fall;
 pub use hafleet_changes::rpc::routes::route_message;
 pub use hafleet_state::Features;
-pub use trust::own_certificate::load as own_credentials;
+pub use trust::node_certificate::load as own_credentials;

@@ -227,6 +227,7 @@ fn past_deadline<T>(call: impl Future<Output = T>) -> T {
 #[test]
 fn edits_and_the_undo_check_have_a_parse_deadline() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
+    let _context = runtime.enter();
     let (_node, changes) = runtime.block_on(leader());
     let edited = past_deadline(add_server(&changes));
     assert!(matches!(edited, Err(Failure::TimedOut(_))), "{edited:?}");

@@ -26,7 +26,7 @@ pub mod sealing;
 mod time;
 mod traces;
 mod vault;
-mod written;
+mod write_result;
 
 pub use clocks::ClockLoop;
 pub use documents::blocks::BlocksCache;
@@ -47,7 +47,7 @@ pub use sealing::SealingLoop;
 pub use time::{now_ms, wait_until};
 pub use traces::{TraceId, Traced, Traces, begun};
 pub use vault::{KeyChoice, SealedBody, Vault, VaultError};
-pub use written::{Written, describe_role, majority, unwritten};
+pub use write_result::{Written, describe_role, majority, unwritten};
 
 #[cfg(test)]
 mod fixture;

@@ -9,7 +9,7 @@ use hafleet_model::Document;
 use hafleet_model::{BodyError, DocumentKind, Stamp, Texts, with_causes};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
-use crate::written::unwritten;
+use crate::write_result::unwritten;
 
 /// The parsed form of one kind of document.
 pub trait Content: Clone + Default {

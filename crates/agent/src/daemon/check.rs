@@ -11,14 +11,14 @@ use super::error::AgentError;
 use super::log;
 use super::settings::{directories, listen, settings};
 use crate::config::Config;
-use crate::trust::{joins, own_certificate};
+use crate::trust::{joins, node_certificate};
 
 /// Everything that would keep an agent from starting with `config`, in words; empty if nothing would.
 pub async fn check(config: &Config) -> Vec<String> {
     let mut problems = Vec::new();
     let mut note = |problem: Option<String>| problems.extend(problem);
     note(log::filter(&config.log).err());
-    let own = own_certificate::load(config);
+    let own = node_certificate::load(config);
     if let (Ok(own), Some(issuer)) = (&own, config.issuer.own()) {
         note(joins::issuer(&config.fleet, issuer, own).err());
     }

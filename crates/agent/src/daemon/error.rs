@@ -9,7 +9,7 @@ use hafleet_identity::sealing::SealingError;
 use hafleet_model::NodeId;
 
 use super::tasks::Fall;
-use crate::trust::own_certificate::OwnCertificateError;
+use crate::trust::node_certificate::OwnCertificateError;
 
 /// Why an agent did not start, or ended by itself.
 #[derive(Debug, thiserror::Error)]

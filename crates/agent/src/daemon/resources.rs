@@ -19,7 +19,7 @@ use crate::host::metadata::{self, AddressesLoop, InstanceLoop};
 use crate::ports::{Port, Ports};
 use crate::trust::issuer;
 use crate::trust::joins::{self, Issuing};
-use crate::trust::own_certificate::{self, OwnCertificateError};
+use crate::trust::node_certificate::{self, OwnCertificateError};
 use crate::trust::revocations::RevocationStore;
 use crate::trust::tokens::Tokens;
 
@@ -117,12 +117,12 @@ impl Parts {
 /// This node's certificate. One that has ended since the agent ran last is renewed by the fleet's issuer, which is among the
 /// secrets that this node has stored.
 fn own_credentials(config: &Config) -> Result<Credentials, AgentError> {
-    let error = match own_certificate::load(config) {
+    let error = match node_certificate::load(config) {
         Err(error) if error.has_ended() => error,
         loaded => return Ok(loaded?),
     };
     let renew = || -> Result<Credentials, String> {
-        let certificate = own_certificate::files(config).certificate;
+        let certificate = node_certificate::files(config).certificate;
         let before = std::fs::read_to_string(certificate).map_err(|error| error.to_string())?;
         let before = certificate::describe(&before).map_err(|error| error.to_string())?;
         let own = Identity::node(config.fleet.clone(), config.node_id.clone());
@@ -132,7 +132,7 @@ fn own_credentials(config: &Config) -> Result<Credentials, AgentError> {
         let mut why = "the fleet had no issuer when this node was last in it".to_owned();
         for issuer in issuer::all(config, &stored_secrets(config)?) {
             issuer::certify_own(config, &issuer, &before)?;
-            match own_certificate::load(config) {
+            match node_certificate::load(config) {
                 Ok(credentials) => return Ok(credentials),
                 Err(error) => why = with_causes(&error),
             }

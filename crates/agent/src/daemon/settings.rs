@@ -13,7 +13,7 @@ use super::error::AgentError;
 use crate::config::Config;
 use crate::ports::bind;
 use crate::trust::joins::Issuing;
-use crate::trust::{issuer, own_certificate};
+use crate::trust::{issuer, node_certificate};
 
 pub(crate) fn directories(config: &Config) -> Result<(), AgentError> {
     for path in [
@@ -70,7 +70,7 @@ pub(crate) fn settings(config: &Config) -> Settings {
 fn own_files(config: &Config) -> Vec<PathBuf> {
     let mut files = vec![
         config.tls.key.clone(),
-        own_certificate::renewed_files(config).key,
+        node_certificate::renewed_files(config).key,
         config.secrets.key_file.clone(),
         config.data_dir.join("state.redb"),
         config.data_dir.join("fleet-keys.json"),

@@ -7,7 +7,7 @@ use hafleet_controllers::virtual_ip::status::holders_of;
 use hafleet_model::report::MachineTrouble;
 use hafleet_query::{Level, Problem};
 
-use super::judge::{Scene, at, named, problem};
+use super::problems::{Scene, at, named, problem};
 
 /// Two nodes have an address for a moment when it moves, and gossip may be late, in milliseconds.
 const MOMENT_MS: i64 = 5_000;

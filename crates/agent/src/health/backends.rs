@@ -6,7 +6,7 @@ use hafleet_cluster::Member;
 use hafleet_model::report::{BackendTrouble, DataPlaneHealth};
 use hafleet_query::{Level, Problem};
 
-use super::judge::{Scene, at, ids, named, problem, span};
+use super::problems::{Scene, at, ids, named, problem, span};
 
 /// A fault that begins so soon after a change is put down to it.
 pub(super) const SOON_MS: i64 = 120_000;

@@ -7,7 +7,7 @@ use hafleet_model::ending::{SOON_FOR_PEOPLE, near_end};
 use hafleet_query::{Level, Problem};
 use jiff::Timestamp;
 
-use super::judge::{HOUR_MS, Scene, at, named, problem, short, span};
+use super::problems::{HOUR_MS, Scene, at, named, problem, short, span};
 
 /// From so long before their end on it is said that nobody renews certificates.
 const LONG_BEFORE_MS: i64 = 90 * 24 * HOUR_MS;

@@ -6,7 +6,7 @@ use hafleet_cluster::Member;
 use hafleet_model::report::MachineTrouble;
 use hafleet_query::{Level, Problem};
 
-use super::judge::{named, problem, short};
+use super::problems::{named, problem, short};
 
 /// What is not as the spec wants it. `words` begin with what that is about.
 fn of_spec(trouble: MachineTrouble, words: &str) -> Problem {

@@ -6,7 +6,7 @@ use hafleet_model::NodeId;
 use hafleet_model::overrides::{AdminState, Provenance};
 use hafleet_query::{Level, Problem};
 
-use super::judge::{HOUR_MS, Scene, at, named, problem, short, span};
+use super::problems::{HOUR_MS, Scene, at, named, problem, short, span};
 
 /// What has no end and is older was forgotten.
 pub(super) const FORGOTTEN_MS: i64 = 24 * HOUR_MS;

@@ -4,7 +4,7 @@ use hafleet_cluster::Member;
 use hafleet_model::report::{ApplyState, DataPlane, DataPlaneHealth, NodeReport, Standstill};
 use hafleet_query::{Level, Problem};
 
-use super::judge::{Scene, at, ids, named, problem, short, span};
+use super::problems::{Scene, at, ids, named, problem, short, span};
 
 /// A node may take so long to a new spec.
 const BEHIND_MS: i64 = 60_000;

@@ -1,8 +1,8 @@
 //! Feeds HAProxy's counters to the node's traffic [`Monitor`], and gossips what it finds.
 //!
-//! [`judge`] turns the reports of all nodes into problems.
+//! [`problems`] turns the reports of all nodes into problems.
 
-mod judge;
+mod problems;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -21,7 +21,7 @@ use hafleet_state::{SpecCache, now_ms};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-pub(super) use judge::judge;
+pub(super) use problems::judge;
 
 /// A report in which only numbers have changed is gossiped at most this often.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);

@@ -13,7 +13,7 @@ use hafleet_model::{Secrets, with_causes};
 use hafleet_state::SecretStore;
 use tokio::time::{sleep, timeout};
 
-use super::own_certificate::renewed_files;
+use super::node_certificate::renewed_files;
 use crate::config::Config;
 
 /// How long a node waits for what the others have.

@@ -1,6 +1,6 @@
 //! Certificates, revocation, joining and the fleet's secrets, kept up to date while the agent runs.
 //!
-//! - [`own_certificate`] and [`renewal`]: its own certificate, key and authorities, from their files.
+//! - [`node_certificate`] and [`renewal`]: its own certificate, key and authorities, from their files.
 //! - [`issuer`]: the fleet's, with which each node renews its certificate.
 //! - [`revocations`]: lists of revoked certificates, from and to all others.
 //! - [`tokens`], [`joins`] and [`join_listener`]: new nodes that obtain their certificates here.
@@ -12,7 +12,7 @@ pub(crate) mod admissions;
 pub(crate) mod issuer;
 pub(crate) mod join_listener;
 pub(crate) mod joins;
-pub(crate) mod own_certificate;
+pub(crate) mod node_certificate;
 pub(crate) mod renewal;
 pub(crate) mod revocations;
 pub(crate) mod rpc;

@@ -28,7 +28,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::issuer::{self, Issuers};
-use super::own_certificate;
+use super::node_certificate;
 use crate::config::Config;
 
 /// Where the kernel reports no changes, the files are still read at this interval.
@@ -70,7 +70,7 @@ impl RenewalLoop {
             credentials,
             ..
         } = issuers.clone();
-        let own = own_certificate::renewed_files(&config);
+        let own = node_certificate::renewed_files(&config);
         let files = &config.tls;
         let mut directories: Vec<&Path> = Vec::new();
         let mut watches = Vec::new();
@@ -98,13 +98,13 @@ impl RenewalLoop {
 
     /// Takes the files if they are others than those in use.
     fn take(&mut self) -> Result<(), String> {
-        let files = own_certificate::files(&self.config);
+        let files = node_certificate::files(&self.config);
         let digests = digests(&files).map_err(|error| error.to_string())?;
         if self.in_use == Some(digests) {
             return Ok(());
         }
         let before = self.credentials.facts();
-        match own_certificate::load(&self.config) {
+        match node_certificate::load(&self.config) {
             Ok(renewed) => {
                 let renewing = self.credentials.replace(&renewed);
                 renewing.map_err(|error| error.to_string())?;
@@ -244,7 +244,7 @@ impl RenewalLoop {
             match asked {
                 Ok(certificate) => {
                     let issued = key.certified(certificate);
-                    let replaced = issued.replace(&own_certificate::files(&self.config));
+                    let replaced = issued.replace(&node_certificate::files(&self.config));
                     return replaced.map_err(|error| error.to_string());
                 }
                 Err(error) => failure = format!("{node}: {error}"),

@@ -11,7 +11,7 @@ use hafleet_model::NodeId;
 
 use super::Fleet;
 use crate::peers;
-use crate::written::describe_role;
+use crate::write_result::describe_role;
 
 /// For how long a live node must not have answered before calls go round.
 const CUT_FOR: Duration = Duration::from_secs(3);

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use super::figures::{Figures, Key, Subject};
+use super::metrics::{Figures, Key, Subject};
 use crate::config::{StatsdConfig, StatsdFormat};
 
 /// What every receiver reads whole, and every network carries in one piece.

@@ -2,8 +2,8 @@
 //!
 //! The two formats are not mixed: receivers of one mangle or drop lines of the other.
 
-mod figures;
 mod lines;
+mod metrics;
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use tokio::net::{UdpSocket, lookup_host};
 use tokio::time::timeout;
 
 use crate::config::StatsdConfig;
-use figures::Counted;
+use metrics::Counted;
 
 /// How long looking up a name and sending may take.
 const DEADLINE: Duration = Duration::from_secs(2);

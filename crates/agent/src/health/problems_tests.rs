@@ -1,4 +1,4 @@
-#[path = "judge_certificate_tests.rs"]
+#[path = "problems_certificate_tests.rs"]
 mod certificates;
 
 use std::collections::BTreeMap;

@@ -330,5 +330,5 @@ impl<'a> Scene<'a> {
 }
 
 #[cfg(test)]
-#[path = "judge_tests.rs"]
+#[path = "problems_tests.rs"]
 mod tests;

@@ -8,7 +8,7 @@ use hafleet_model::report::{BackendPace, DataPlaneHealth, Unanswered};
 use hafleet_query::{Level, Problem};
 use hafleet_rollout::Ratio;
 
-use crate::health::judge::{Scene, at, ids, named, problem};
+use crate::health::problems::{Scene, at, ids, named, problem};
 
 /// A node is worse than the others if it fails or waits this many times as much.
 const TIMES: u64 = 3;
@@ -284,5 +284,5 @@ fn percent(requests: Ratio) -> String {
 }
 
 #[cfg(test)]
-#[path = "judge_tests.rs"]
+#[path = "problems_tests.rs"]
 mod tests;
