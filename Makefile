@@ -65,7 +65,7 @@ test-rollouts: test-deps build ## run 20 rollouts while killing agents; FROM=…
 	  $(CARGO) nextest run --profile rollouts --run-ignored all -p hafleet-tests --test e2e
 
 .PHONY: lint
-lint: format lint-workspace lint-build-reuse lint-apart ## check formatting, and lint all code
+lint: format lint-workspace lint-build-reuse lint-modules lint-apart ## check formatting, and lint all code
 
 .PHONY: lint-workspace
 lint-workspace: build-deps # lint the workspace, including its tests
@@ -74,6 +74,10 @@ lint-workspace: build-deps # lint the workspace, including its tests
 .PHONY: lint-build-reuse
 lint-build-reuse: # check that crates/workspace-hack is up to date
 	scripts/check-build-reuse
+
+.PHONY: lint-modules
+lint-modules: # check that the modules of the agent's crates are free of import cycles
+	scripts/check-module-cycles
 
 .PHONY: lint-apart
 lint-apart: build-deps # lint the packages outside the workspace

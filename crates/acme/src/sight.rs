@@ -5,7 +5,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use hafleet_kit::visible;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 /// The port of HTTP-01 validation (RFC 8555, section 8.3).
@@ -13,7 +12,6 @@ const PORT: u16 = 80;
 /// The dummy token that is requested instead of a CA's.
 const TOKEN: &str = "hafleet";
 const DEADLINE: Duration = Duration::from_secs(3);
-const MAX_BYTES: u64 = 4_096;
 
 /// The result of probing the names of a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -96,12 +94,6 @@ async fn look_at(name: &str, thumbprint: &str) -> Result<bool, String> {
 }
 
 async fn ask(address: SocketAddr, name: &str) -> std::io::Result<String> {
-    let mut stream = TcpStream::connect(address).await?;
-    let request = format!(
-        "GET /.well-known/acme-challenge/{TOKEN} HTTP/1.1\r\nHost: {name}\r\nConnection: close\r\n\r\n"
-    );
-    stream.write_all(request.as_bytes()).await?;
-    let mut response = Vec::new();
-    stream.take(MAX_BYTES).read_to_end(&mut response).await?;
-    Ok(String::from_utf8_lossy(&response).into_owned())
+    let path = format!("/.well-known/acme-challenge/{TOKEN}");
+    hafleet_kit::http::get(TcpStream::connect(address).await?, name, &path, "", |_| false).await
 }

@@ -183,6 +183,12 @@ pub enum Failure {
 }
 
 impl Failure {
+    /// Returns the error for an invalid `field` of a request.
+    pub fn invalid(field: &'static str, problem: impl Into<String>) -> Self {
+        let problem = problem.into();
+        Self::InvalidArgument { field, problem }
+    }
+
     /// Returns whether a concurrent write won, on this node or on the node that handled the call.
     pub fn is_conflict(&self) -> bool {
         match self {
@@ -207,11 +213,7 @@ fn words(revision: Option<Revision>) -> String {
 const MAX_NAMED: usize = 10;
 
 fn named(missing: &[String]) -> String {
-    let names = missing.get(..MAX_NAMED).unwrap_or(missing).join(", ");
-    match missing.len().saturating_sub(MAX_NAMED) {
-        0 => names,
-        more => format!("{names} and {more} more"),
-    }
+    hafleet_kit::abridged(missing, MAX_NAMED)
 }
 
 /// `ErrorInfo` reasons, by which clients distinguish errors with the same status code.

@@ -117,12 +117,7 @@ pub(crate) fn within_line(text: &str) -> String {
 
 /// Joins the first [`MAX_LIST_ITEMS`] items with commas, and counts the rest.
 pub(crate) fn named(items: &[String]) -> String {
-    let first = items.get(..MAX_NAMED).unwrap_or(items);
-    let first: Vec<_> = first.iter().map(|item| within_line(item)).collect();
-    match items.len().saturating_sub(MAX_NAMED) {
-        0 => first.join(", "),
-        more => format!("{} and {more} more", first.join(", ")),
-    }
+    hafleet_kit::abridged(items.iter().map(|item| within_line(item)), MAX_NAMED)
 }
 
 /// Prints sanitised `text` and a newline to stdout. A broken pipe is not an error.

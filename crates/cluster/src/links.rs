@@ -11,6 +11,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use hafleet_kit::Backoff;
 use hafleet_model::NodeId;
 use parking_lot::Mutex;
 use rand::RngExt as _;
@@ -107,8 +108,8 @@ struct Link {
     /// The last time at which either end needed the link.
     wanted_at: Instant,
     began_at: Instant,
-    /// The time of the next introduction and the current backoff, while chitchat does not know the peer.
-    introduction: Option<(Instant, Duration)>,
+    /// The time of the next introduction and the number of attempts, while chitchat does not know the peer.
+    introduction: Option<(Instant, u32)>,
     /// Interrupts the reconnection backoff.
     hurry: Arc<Notify>,
     stop: CancellationToken,
@@ -191,7 +192,7 @@ impl Links {
             frames,
             hurry: Arc::clone(&retry_now),
             stop: stop.clone(),
-            pause: FIRST_PAUSE,
+            backoff: Backoff::new(FIRST_PAUSE, self.longest_pause.max(FIRST_PAUSE)),
             told: None,
         };
         let status = LinkStatus::new(LinkState::Connecting, None);
@@ -261,13 +262,12 @@ impl Links {
                 link.introduction = None;
                 continue;
             }
-            let (due, backoff) = link.introduction.unwrap_or((now, FIRST_INTRODUCTION));
+            let (due, attempts) = link.introduction.unwrap_or((now, 0));
             if due <= now && started.len() < INTRODUCTIONS {
-                let backoff = (backoff * 2).min(LAST_INTRODUCTION);
-                link.introduction = Some((
-                    now + backoff.mul_f64(rand::rng().random_range(0.5..1.0)),
-                    backoff,
-                ));
+                let attempts = attempts.saturating_add(1);
+                let delay = Backoff::new(FIRST_INTRODUCTION, LAST_INTRODUCTION).delay(attempts);
+                let delay = delay.mul_f64(rand::rng().random_range(0.5..1.0));
+                link.introduction = Some((now + delay, attempts));
                 started.push(*address);
             }
         }

@@ -14,6 +14,7 @@
 
 pub mod certificates;
 pub mod dry_run;
+pub mod elb;
 #[cfg(test)]
 mod fixture;
 pub mod import;

@@ -24,9 +24,15 @@ impl Backoff {
 
     /// Records a failure and returns the delay before the next attempt.
     pub fn failed(&mut self) -> Duration {
-        let doublings = self.failures.min(MAX_DOUBLINGS);
+        let delay = self.delay(self.failures);
         self.failures = self.failures.saturating_add(1);
-        self.first.saturating_mul(1 << doublings).min(self.longest)
+        delay
+    }
+
+    /// Returns the delay after so many `doublings`, for callers that count their attempts themselves.
+    pub fn delay(&self, doublings: u32) -> Duration {
+        let factor = 1 << doublings.min(MAX_DOUBLINGS);
+        self.first.saturating_mul(factor).min(self.longest)
     }
 
     /// Restores the initial delay, after a success.

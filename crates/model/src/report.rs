@@ -3,6 +3,7 @@
 //! A report must be small, because gossip carries each field under its own key. It describes only its own node, and
 //! never replaces a document: bodies are always fetched and verified against their digests.
 
+mod capability;
 mod traffic;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,6 +22,7 @@ use crate::spec::NodeAddress;
 
 crate::serde_as_text!(InstanceName);
 
+pub use capability::Capability;
 pub use traffic::{Answers, BackendPace, ChangeReport, TrafficAlarm, Unanswered};
 
 /// The state that one node publishes about itself. Timestamps are in Unix milliseconds.
@@ -157,24 +159,6 @@ pub struct NodeReport {
     /// The conditions that the node has detected, each with its details.
     #[serde(default)]
     pub troubles: BTreeMap<MachineTrouble, String>,
-}
-
-/// A feature that the leader may use only when every agent supports it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Capability {
-    /// The agent parses specs with any number of YAML aliases and merge keys.
-    UnlimitedAliases,
-    /// The agent keeps a traffic baseline, and reports its analysis of each revision.
-    TrafficAnalysis,
-    /// A capability of a newer version.
-    #[serde(other)]
-    Unknown,
-}
-
-impl Capability {
-    /// The capabilities of this version.
-    pub const SUPPORTED: [Self; 2] = [Self::UnlimitedAliases, Self::TrafficAnalysis];
 }
 
 /// A fault that a node reports about its machine or, if it is the leader, about a part of the spec that it cannot

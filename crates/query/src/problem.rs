@@ -109,12 +109,7 @@ impl Problem {
 
     /// Formats the affected nodes, such as "lb1, lb2, lb3, lb4 and 6 more".
     pub fn named_nodes(&self) -> String {
-        let listed = self.nodes.len().min(MOST_NAMED);
-        let names = self.nodes[..listed].join(", ");
-        match self.nodes.len() - listed {
-            0 => names,
-            more => format!("{names} and {more} more"),
-        }
+        hafleet_kit::abridged(&self.nodes, MOST_NAMED)
     }
 }
 

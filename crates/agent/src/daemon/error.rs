@@ -8,8 +8,8 @@ use hafleet_haproxy::OpenError;
 use hafleet_identity::sealing::SealingError;
 use hafleet_model::NodeId;
 
-use crate::daemon::tasks::Fall;
-use crate::trust::own_certificate::OwnCertificateError;
+use super::tasks::Fall;
+use crate::trust::node_certificate::OwnCertificateError;
 
 /// Why an agent did not start, or ended by itself.
 #[derive(Debug, thiserror::Error)]

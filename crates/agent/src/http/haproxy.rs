@@ -9,7 +9,7 @@ use hafleet_query::{ProcessInfo, Row, RowKind, Statistics};
 
 use super::exposition::{Exposition, Kind, Labels};
 use super::names::{CHECK_STATES, COLUMNS, KINDS, PROCESS, RESPONSES, SERVER_STATES};
-use super::wanted::{Scope, Wanted};
+use super::selection::{Scope, Wanted};
 use Kind::{Counter, Gauge};
 
 /// How many servers of a backend are in which state, and how many health checks had which result. These are figures of backends

@@ -14,6 +14,7 @@ use std::time::Duration;
 use futures_util::future::select_all;
 use hafleet_api::call::Intent;
 use hafleet_cluster::Cluster;
+use hafleet_controllers::certificates::writer::CertificateWriter;
 use hafleet_discovery::DirectoryWatch;
 use hafleet_identity::certificate::Serial;
 use hafleet_identity::{Credentials, IdentityFiles, Issuer, KeyRequest};
@@ -21,24 +22,17 @@ use hafleet_kit::file;
 use hafleet_model::overrides::RemovalReason;
 use hafleet_model::report::CertificateState;
 use hafleet_model::{Digest, Document, DocumentKind, NodeId, with_causes};
+use hafleet_state::{Activation, Outcome, Pace, Peer, Reconcile, now_ms};
 use jiff::{SignedDuration, Timestamp};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::issuer::{self, Issuers};
-use super::own_certificate;
+use super::node_certificate;
 use crate::config::Config;
-use crate::leader::certificates::CertificateWriter;
-use crate::node::overrides::now_ms;
-use crate::peers::Peer;
-use crate::reconcile::{Activation, Outcome, Pace, Reconcile};
 
 /// Where the kernel reports no changes, the files are still read at this interval.
-pub(crate) const PACE: Pace = Pace {
-    interval: Duration::from_secs(60),
-    first_pause: Duration::from_secs(1),
-    longest_pause: Duration::from_secs(60),
-};
+pub(crate) const PACE: Pace = Pace::every_ms(60_000).backoff_ms(1_000, 60_000);
 
 /// Between two warnings that the certificate ends soon.
 const WARNING_INTERVAL: Duration = Duration::from_secs(24 * 3600);
@@ -76,7 +70,7 @@ impl RenewalLoop {
             credentials,
             ..
         } = issuers.clone();
-        let own = own_certificate::renewed_files(&config);
+        let own = node_certificate::renewed_files(&config);
         let files = &config.tls;
         let mut directories: Vec<&Path> = Vec::new();
         let mut watches = Vec::new();
@@ -87,7 +81,7 @@ impl RenewalLoop {
                 watches.push(DirectoryWatch::of(file));
             }
         }
-        let cluster = writer.cluster.clone();
+        let cluster = writer.fleet.cluster.clone();
         Self {
             in_use: None,
             config,
@@ -104,13 +98,13 @@ impl RenewalLoop {
 
     /// Takes the files if they are others than those in use.
     fn take(&mut self) -> Result<(), String> {
-        let files = own_certificate::files(&self.config);
+        let files = node_certificate::files(&self.config);
         let digests = digests(&files).map_err(|error| error.to_string())?;
         if self.in_use == Some(digests) {
             return Ok(());
         }
         let before = self.credentials.facts();
-        match own_certificate::load(&self.config) {
+        match node_certificate::load(&self.config) {
             Ok(renewed) => {
                 let renewing = self.credentials.replace(&renewed);
                 renewing.map_err(|error| error.to_string())?;
@@ -191,9 +185,9 @@ impl RenewalLoop {
 
     /// Refuses nodes that somebody or EC2 has removed long ago, and that come back with what they had then.
     fn shut_out(&self) {
-        let overrides = self.writer.documents.overrides.newest();
+        let overrides = self.writer.fleet.overrides.newest();
         let latest = now_ms().saturating_sub(RETURN_MS);
-        let removed = overrides.overrides.removed.iter().filter(|(_, removal)| {
+        let removed = overrides.value.removed.iter().filter(|(_, removal)| {
             let is_final = matches!(
                 removal.reason,
                 RemovalReason::Forgotten | RemovalReason::Terminated
@@ -250,7 +244,7 @@ impl RenewalLoop {
             match asked {
                 Ok(certificate) => {
                     let issued = key.certified(certificate);
-                    let replaced = issued.replace(&own_certificate::files(&self.config));
+                    let replaced = issued.replace(&node_certificate::files(&self.config));
                     return replaced.map_err(|error| error.to_string());
                 }
                 Err(error) => failure = format!("{node}: {error}"),

@@ -15,18 +15,12 @@ use hafleet_identity::revocation::{self, AuthorityId, RevocationList};
 use hafleet_identity::{Credentials, RevocationError, Revocations};
 use hafleet_kit::file;
 use hafleet_model::{Digest, DocumentKind, NodeId};
+use hafleet_state::{Activation, Outcome, Pace, Peer, Reconcile};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::peers::Peer;
-use crate::reconcile::{Activation, Outcome, Pace, Reconcile};
-
 /// Changes of the view come by themselves.
-pub(crate) const PACE: Pace = Pace {
-    interval: Duration::from_secs(30),
-    first_pause: Duration::from_secs(1),
-    longest_pause: Duration::from_secs(30),
-};
+pub(crate) const PACE: Pace = Pace::every_ms(30_000).backoff_ms(1_000, 30_000);
 
 /// How long a node that has just started waits for each that it asks whom the fleet has thrown out.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(2);

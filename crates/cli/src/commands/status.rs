@@ -178,13 +178,8 @@ fn lost(status: &v1::FleetStatus) -> Vec<String> {
 
 /// Lists the first revisions in `conflicts` and counts the rest. Returns `None` if there are none.
 fn named(conflicts: &[&v1::RevisionInfo]) -> Option<String> {
-    let first = conflicts.iter().take(MAX_LOST);
-    let first: Vec<_> = first.map(|conflict| conflict.revision.as_str()).collect();
-    let more = match conflicts.len().saturating_sub(MAX_LOST) {
-        0 => String::new(),
-        more => format!(" and {more} more"),
-    };
-    (!conflicts.is_empty()).then(|| format!("{}{more}", first.join(", ")))
+    let revisions = conflicts.iter().map(|conflict| &conflict.revision);
+    (!conflicts.is_empty()).then(|| hafleet_kit::abridged(revisions, MAX_LOST))
 }
 
 /// The maximum number of removed nodes that are listed.

@@ -13,6 +13,8 @@ mod successor;
 
 use std::time::{Duration, Instant};
 
+use hafleet_kit::Backoff;
+
 use crate::config::Timing;
 
 pub(crate) use successor::Successor;
@@ -27,7 +29,7 @@ pub(crate) struct Doubt {
     since: Option<Instant>,
     is_asking: bool,
     /// The earliest time of the next attempt, and the backoff after that attempt.
-    again: Option<(Instant, Duration)>,
+    again: Option<(Instant, Backoff)>,
 }
 
 impl Doubt {
@@ -44,7 +46,7 @@ impl Doubt {
     pub(crate) fn is_to_ask(&mut self, now: Instant, nodes_ahead: u32, timing: &Timing) -> bool {
         let since = *self.since.get_or_insert(now);
         let slot = since + timing.turn.saturating_mul(nodes_ahead);
-        let earliest = self.again.map_or(slot, |(retry_at, _)| retry_at.max(slot));
+        let earliest = self.again.as_ref().map_or(slot, |(retry_at, _)| slot.max(*retry_at));
         if self.is_asking || now < earliest {
             return false;
         }
@@ -55,9 +57,11 @@ impl Doubt {
     /// Records the end of an attempt, and returns the backoff before the next one.
     pub(crate) fn answered(&mut self, now: Instant, timing: &Timing) -> Duration {
         self.is_asking = false;
-        let backoff = self.again.map_or(FIRST_PAUSE, |(_, backoff)| backoff);
-        self.again = Some((now + backoff, (backoff * 2).min(timing.settle_silent)));
-        backoff
+        let first = (now, Backoff::new(FIRST_PAUSE, timing.settle_silent));
+        let (retry_at, backoff) = self.again.get_or_insert(first);
+        let delay = backoff.failed();
+        *retry_at = now + delay;
+        delay
     }
 
     /// Returns whether the leader has been unreachable for long enough that peers would have noticed a real failure

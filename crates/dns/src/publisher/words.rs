@@ -32,13 +32,8 @@ pub(super) fn contested(times: usize) -> String {
 /// Formats `nodes` as the subject and verb of a sentence: "lb1 is", or "lb1, lb2 and 7 more are".
 pub(super) fn are(nodes: &[NodeId]) -> String {
     const NAMED: usize = 8;
-    let listed: Vec<_> = nodes.iter().take(NAMED).map(NodeId::as_str).collect();
-    let listed = listed.join(", ");
-    match (nodes.len(), nodes.len().saturating_sub(NAMED)) {
-        (1, _) => format!("{listed} is"),
-        (_, 0) => format!("{listed} are"),
-        (_, more) => format!("{listed} and {more} more are"),
-    }
+    let verb = if nodes.len() == 1 { "is" } else { "are" };
+    format!("{} {verb}", hafleet_kit::abridged(nodes.iter(), NAMED))
 }
 
 pub(super) fn not_taken(reason: &str) -> String {

@@ -1,10 +1,10 @@
 //! ELB security policies, which select TLS versions and ciphers.
 
+use hafleet_haproxy::elb::ciphers::offered;
 use hafleet_model::spec::load_balancer::{Listener, Policy, SECURITY_POLICIES};
 use hafleet_model::spec::{LoadBalancer, TlsVersion};
 
 use super::answer::Fault;
-use super::ciphers::offered;
 
 /// The attributes of an `SSLNegotiationPolicyType` policy, as `DescribeLoadBalancerPolicies` lists them. Ciphers use
 /// OpenSSL names.

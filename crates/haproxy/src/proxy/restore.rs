@@ -8,6 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use hafleet_kit::Backoff;
 use hafleet_model::spec::Finding;
 use hafleet_model::{Revision, with_causes};
 
@@ -66,10 +67,8 @@ pub(super) struct Restarts {
 impl Restarts {
     /// Returns whether the backoff after the last attempt has elapsed at `now`.
     fn may_begin(&self, now: Instant) -> bool {
-        let doublings = self.in_a_row.saturating_sub(1).min(16);
-        let backoff = FIRST_PAUSE.saturating_mul(1 << doublings);
-        self.since(now)
-            .is_none_or(|since| since >= backoff.min(LONGEST_PAUSE))
+        let delay = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE).delay(self.in_a_row.saturating_sub(1));
+        self.since(now).is_none_or(|since| since >= delay)
     }
 
     /// Records an attempt at `now`. An attempt long after the last one resets the backoff.

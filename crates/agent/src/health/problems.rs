@@ -1,0 +1,334 @@
+//! The judgement: everybody's reports in, problems out. Pure.
+//!
+//! A dead node is one problem, and not one for everything that it had; a fleet without a majority is one, whoever is missing.
+//! Each problem names the next thing to type.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use hafleet_cluster::{LinkState, Liveness, Member, Side, View};
+use hafleet_identity::CertificateFacts;
+use hafleet_kit::{abridged, words as figures};
+use hafleet_model::overrides::Overrides;
+use hafleet_model::report::NodeReport;
+use hafleet_model::{Header, NodeId};
+use hafleet_query::{Level, Problem};
+use hafleet_state::{clocks, describe_role, majority};
+use jiff::Timestamp;
+
+use super::backends;
+use super::machines::machines;
+
+pub(super) const HOUR_MS: i64 = 3_600_000;
+/// The most nodes, and servers, that a sentence names.
+const NAMED: usize = 4;
+/// The longest cause, in characters.
+const MAX_CAUSE: usize = 160;
+
+/// What is judged.
+pub(crate) struct Scene<'a> {
+    pub(crate) view: &'a View,
+    /// What operators did by hand and still holds.
+    pub(crate) overrides: &'a Overrides,
+    /// The newest spec.
+    pub(crate) spec: Option<&'a Header>,
+    /// The newest spec that had changed a backend, or what all share, when something began with it (in milliseconds since 1970).
+    pub(crate) changed: &'a dyn Fn(&str, i64) -> Option<Header>,
+    /// Specs that lost in a conflict.
+    pub(crate) lost: &'a [Header],
+    /// Those of the spec that move within own networks.
+    pub(crate) addresses: &'a [IpAddr],
+    /// Whether the fleet has an issuer, by which nodes renew their certificates.
+    pub(crate) has_issuer: bool,
+    /// The certificate of whoever asks, if that is somebody.
+    pub(crate) caller: Option<&'a CertificateFacts>,
+    pub(crate) now_ms: i64,
+}
+
+/// What is wrong, the worst first, of equally bad ones the oldest.
+pub(crate) fn judge(scene: &Scene<'_>) -> Vec<Problem> {
+    let mut problems = scene.cluster();
+    problems.extend(scene.load_balancers());
+    problems.extend(super::addresses::judge(scene));
+    problems.extend(backends::judge(scene));
+    problems.extend(scene.certificates());
+    problems.extend(super::traffic::judge(scene));
+    problems.extend(scene.agents());
+    problems.extend(scene.by_hand());
+    let age = |problem: &Problem| problem.since.unwrap_or(Timestamp::MAX);
+    problems.sort_by(|one, other| {
+        let by_level = other.level.cmp(&one.level);
+        by_level.then_with(|| age(one).cmp(&age(other)))
+    });
+    problems
+}
+
+/// The beginnings of a problem.
+pub(super) fn problem(id: &str, level: Level, sentence: String) -> Problem {
+    Problem {
+        id: id.to_owned(),
+        level,
+        subject: String::new(),
+        nodes: Vec::new(),
+        since: None,
+        sentence,
+        cause: String::new(),
+        next: String::new(),
+    }
+}
+
+pub(super) fn ids(members: &[&Member]) -> Vec<String> {
+    let ids = members.iter().map(|member| member.report.id.to_string());
+    ids.collect()
+}
+
+/// "lb1, lb2, lb3, lb4 and 6 more".
+pub(crate) fn named(names: &[String]) -> String {
+    abridged(names, NAMED)
+}
+
+pub(super) fn short(text: &str) -> String {
+    match text.chars().count() > MAX_CAUSE {
+        true => text.chars().take(MAX_CAUSE).chain(['…']).collect(),
+        false => text.to_owned(),
+    }
+}
+
+pub(super) fn at(ms: i64) -> Option<Timestamp> {
+    Timestamp::from_millisecond(ms).ok()
+}
+
+/// How long `ms` milliseconds are, in words.
+pub(super) fn span(ms: i64) -> String {
+    figures::span(ms.max(0).unsigned_abs() / 1_000)
+}
+
+impl<'a> Scene<'a> {
+    fn counted(&self) -> impl Iterator<Item = &'a Member> {
+        self.view.members.iter().filter(|member| member.is_counted)
+    }
+
+    pub(super) fn live(&self) -> impl Iterator<Item = &'a Member> {
+        self.view.live()
+    }
+
+    /// Live nodes with an HAProxy.
+    pub(super) fn balancers(&self) -> impl Iterator<Item = &'a Member> {
+        self.live().filter(|member| !member.report.is_witness)
+    }
+
+    pub(super) fn is_drained(&self, report: &NodeReport) -> bool {
+        self.overrides.nodes.contains_key(&report.id)
+    }
+
+    /// Who is missing, and whether anything can be written.
+    fn cluster(&self) -> Vec<Problem> {
+        let dead: Vec<_> = self
+            .counted()
+            .filter(|member| !member.liveness.is_live())
+            .collect();
+        let (live, known) = self.view.quorum_counts();
+        let needed = majority(known);
+        let mut missing = ids(&dead);
+        missing.extend(self.view.unmet_seeds.iter().cloned());
+        if live < needed {
+            let sentence = format!(
+                "{live} of {known} known nodes are live, and a write needs {needed}: nothing can be changed"
+            );
+            let (cause, next) = match self.refusal(&dead) {
+                Some((own, refusal)) => (
+                    short(refusal),
+                    format!(
+                        "hafleet node token {own} on another node, then `hafleet init --join HOST` here"
+                    ),
+                ),
+                None if self.view.lacks_admitted_members() => (
+                    format!("Missing: {}. New nodes count only after a quorum has admitted them", named(&missing)),
+                    "hafleet node remove NODE --force-without-majority, for each node that is permanently lost".to_owned(),
+                ),
+                None => (
+                    format!("Missing: {}. Load balancers serve on", named(&missing)),
+                    "`systemctl restart hafleet` on the machines that are missing".to_owned(),
+                ),
+            };
+            return vec![Problem {
+                nodes: ids(&dead),
+                cause,
+                next,
+                ..problem("no-majority", Level::Warning, sentence)
+            }];
+        }
+        let mut problems: Vec<_> = dead.into_iter().map(|member| self.silent(member)).collect();
+        if self.view.leadership.leader.is_none() {
+            let sentence = "Nobody leads: changes, new servers and DNS wait".to_owned();
+            problems.push(Problem {
+                cause: describe_role(&self.view.leadership.role),
+                next: "hafleet status --watch".to_owned(),
+                ..problem("no-leader", Level::Warning, sentence)
+            });
+        }
+        problems
+    }
+
+    /// This node, and why others do not take its certificate, if that is what keeps them apart.
+    fn refusal(&self, dead: &[&'a Member]) -> Option<(&'a NodeId, &'a str)> {
+        let refusal = dead.iter().find_map(|member| match &member.link {
+            Some(LinkState::Unreachable {
+                reason,
+                refused_by: Some(Side::Them),
+                ..
+            }) => Some(&**reason),
+            _ => None,
+        });
+        Some((&self.view.own()?.report.id, refusal?))
+    }
+
+    fn silent(&self, member: &Member) -> Problem {
+        let id = &member.report.id;
+        let reason = match &member.liveness {
+            Liveness::Dead { reason } if reason == "it has left" => "its agent was stopped",
+            Liveness::Dead { reason } | Liveness::Suspect { reason } => reason,
+            Liveness::Live => "",
+        };
+        let serves = match member.report.is_witness {
+            true => "It counts for majorities".to_owned(),
+            false => "Its HAProxy may still serve, and gets no changes".to_owned(),
+        };
+        Problem {
+            nodes: vec![id.to_string()],
+            since: at(member.last_seen_ms),
+            cause: serves,
+            next: match &member.link {
+                Some(LinkState::Unreachable {
+                    refused_by: Some(Side::Us),
+                    ..
+                }) => format!(
+                    "`hafleet node token {id}` here, then `hafleet init --join HOST` there. If it should stay out: hafleet node remove {id}"
+                ),
+                _ => format!(
+                    "`systemctl restart hafleet` there; `systemctl status hafleet` says what is in its way. If it will not return: hafleet node remove {id}"
+                ),
+            },
+            ..problem(
+                "node-silent",
+                Level::Warning,
+                format!("{id} does not answer: {reason}"),
+            )
+        }
+    }
+
+    /// What agents lack.
+    fn agents(&self) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        for (id, ahead_s) in clocks::apart(self.view) {
+            let direction = if ahead_s < 0 { "behind" } else { "ahead of" };
+            let apart = span(
+                i64::try_from(ahead_s.unsigned_abs())
+                    .unwrap_or(i64::MAX)
+                    .saturating_mul(1_000),
+            );
+            problems.push(Problem {
+                nodes: vec![id.to_string()],
+                cause: "AWS and name servers refuse whoever is minutes off".to_owned(),
+                next: "let a time server keep it: `timedatectl` there".to_owned(),
+                ..problem(
+                    "clock-apart",
+                    Level::Warning,
+                    format!("The clock of {id} is {apart} {direction} the others"),
+                )
+            });
+        }
+        for member in self.live() {
+            let report = &member.report;
+            let unsent = [
+                ("metrics-not-sent", "figures", &report.unsent_figures),
+                ("traces-not-sent", "traces", &report.unsent_traces),
+            ];
+            for (problem_id, what, error) in unsent {
+                let Some(error) = error else { continue };
+                let id = &report.id;
+                problems.push(Problem {
+                    nodes: vec![id.to_string()],
+                    cause: short(error),
+                    next: "`journalctl -u hafleet` there".to_owned(),
+                    ..problem(
+                        problem_id,
+                        Level::Information,
+                        format!("{id} cannot send its {what}"),
+                    )
+                });
+            }
+        }
+        problems.extend(machines(self.live()));
+        problems.extend(self.unfit());
+        problems.extend(self.versions());
+        problems.extend(self.lost());
+        problems
+    }
+
+    /// One node that can lead is no spare.
+    fn unfit(&self) -> Option<Problem> {
+        let live: Vec<_> = self.live().collect();
+        let unfit: Vec<_> = live
+            .iter()
+            .copied()
+            .filter(|member| member.report.unfit.is_some())
+            .collect();
+        let fit = live.len() - unfit.len();
+        let reason = unfit.first()?.report.unfit.as_deref()?;
+        (live.len() > 2 && fit <= 1).then(|| Problem {
+            nodes: ids(&unfit),
+            cause: format!("{}: {}", named(&ids(&unfit)), short(reason)),
+            next: "hafleet nodes".to_owned(),
+            ..problem(
+                "cannot-lead",
+                Level::Warning,
+                format!("Only {fit} of {} nodes can lead", live.len()),
+            )
+        })
+    }
+
+    fn versions(&self) -> Option<Problem> {
+        let mut by_version: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+        for member in self.live() {
+            let nodes = by_version.entry(&member.report.version).or_default();
+            nodes.push(member.report.id.to_string());
+        }
+        (by_version.len() > 1).then(|| {
+            let told = by_version
+                .iter()
+                .map(|(version, nodes)| format!("{} of {version}", named(nodes)));
+            Problem {
+                cause: told.collect::<Vec<_>>().join("; "),
+                next: "upgrade the others within the day".to_owned(),
+                ..problem(
+                    "versions-apart",
+                    Level::Information,
+                    "Agents of several versions run".to_owned(),
+                )
+            }
+        })
+    }
+
+    fn lost(&self) -> Option<Problem> {
+        let newest = self.lost.first()?;
+        let revision = newest.stamp.revision;
+        Some(Problem {
+            subject: revision.to_string(),
+            since: at(newest.written_at_ms),
+            cause: format!("By {}: {}", newest.author, short(&newest.comment)),
+            next: format!(
+                "hafleet spec diff {revision}, then `spec rollback` or `spec conflicts dismiss`"
+            ),
+            ..problem(
+                "conflict",
+                Level::Warning,
+                format!("Spec {revision} lost when two parts of the fleet met"),
+            )
+        })
+    }
+}
+
+#[cfg(test)]
+#[path = "problems_tests.rs"]
+mod tests;
