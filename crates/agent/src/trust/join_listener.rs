@@ -48,9 +48,9 @@ impl Door {
             return Ok(());
         }
         let problem = self.port.problem();
-        let problem = problem.unwrap_or_else(|| "its port does not open".to_owned());
+        let problem = problem.unwrap_or_else(|| "the join port did not open".to_owned());
         Err(format!(
-            "new nodes could not ask this one ({problem}): free the port, or have another node make the token"
+            "this node cannot accept join requests ({problem}); free the port, or create the token on another node"
         ))
     }
 }
@@ -95,7 +95,7 @@ async fn serve_on(
     let incoming = JoinIncoming::new(listener, &issuing.credentials, limits)
         .map_err(|error| with_causes(&error))?;
     let address = issuing.issuers.config.issuer_address();
-    tracing::info!(%address, "new nodes can obtain their certificates here");
+    tracing::info!(%address, "listening for join requests");
     let tell = |address| {
         issuing
             .cluster

@@ -63,7 +63,8 @@ pub(crate) fn issuer(
     if !credentials.vouch_for_issuer(&issuer) {
         let file = certificate.display();
         return Err(format!(
-            "issuer.certificate: {file} is not signed by an authority in this agent's ca.pem: make one with `hafleet pki issuer`"
+            "issuer.certificate: {file} is not signed by a root CA in this agent's ca.pem; create \
+             an intermediate CA with `hafleet pki intermediate`"
         ));
     }
     Ok(issuer)
@@ -88,7 +89,7 @@ impl Issuing {
         match (self.issuers.newest(), self.config().issuer.own()) {
             (Some(issuer), _) => Ok(issuer),
             (None, Some(own)) => issuer(&self.config().fleet, own, &self.credentials),
-            (None, None) => Err(format!("node {} has no issuer", self.config().node_id)),
+            (None, None) => Err(format!("node {} has no intermediate CA", self.config().node_id)),
         }
     }
 
@@ -111,7 +112,7 @@ impl Issuing {
         let expires_at = expiry(request.lasting.as_ref(), now)?;
         let authority = self.credentials.authority_digest();
         let authority = authority.ok_or_else(|| {
-            Failure::Internal("no authority stands behind this node's own certificate".to_owned())
+            Failure::Internal("this node's certificate is not signed by a trusted root CA".to_owned())
         })?;
         let secret = JoinToken::make_secret();
         let (id, secret) = secret.map_err(|error| Failure::Internal(error.to_string()))?;
@@ -130,7 +131,7 @@ impl Issuing {
         let info = self.info(&kept);
         let added = self.tokens.add(kept, now);
         added
-            .map_err(|error| Failure::Internal(format!("the token could not be kept: {error}")))?;
+            .map_err(|error| Failure::Internal(format!("cannot store the token: {error}")))?;
         if let Err(reason) = self.door.open().await {
             self.remove(&id)?;
             return Err(Failure::Internal(reason));
@@ -160,7 +161,7 @@ impl Issuing {
     pub(crate) fn remove(&self, id: &str) -> Result<bool, Failure> {
         let removed = self.tokens.remove(id, Timestamp::now());
         removed
-            .map_err(|error| Failure::Internal(format!("the token could not be removed: {error}")))
+            .map_err(|error| Failure::Internal(format!("cannot remove the token: {error}")))
     }
 
     /// Certifies a new key for `caller`, with the names that it has, and notes that.
@@ -212,7 +213,7 @@ impl Issuing {
                 CertifyError::BadRequest(problem) => Failure::invalid("request", problem),
                 CertifyError::Issuer(reason) => Failure::Internal(reason),
             })?;
-        tracing::info!(holder = %caller.identity.principal, "a certificate was renewed");
+        tracing::info!(holder = %caller.identity.principal, "renewed a certificate");
         Ok(certified)
     }
 
@@ -280,7 +281,7 @@ impl Issuing {
             Ok(Ok(())) => Ok((node, certified)),
             Ok(Err(refusal)) => Err(refusal.into()),
             Err(error) => Err(JoinRefusal::Failed(format!(
-                "the use of the token could not be written down: {error}"
+                "cannot record that the token was used: {error}"
             ))),
         }
     }
@@ -298,7 +299,7 @@ impl Issuing {
             return Ok(meant.clone());
         }
         let node = named.ok_or_else(|| {
-            JoinRefusal::Bad("the token names no node: say which with --node".to_owned())
+            JoinRefusal::Bad("the token does not name a node; specify one with --node".to_owned())
         })?;
         let is_known = self.cluster.view().borrow().member(&node).is_some();
         if is_known || self.tokens.has_named(&node) {
@@ -366,16 +367,18 @@ enum CertifyError {
 enum JoinRefusal {
     #[error(transparent)]
     Token(#[from] TokenRefusal),
-    #[error("this is an issuer of fleet {0}, and the token is of another")]
+    #[error("this node belongs to fleet {0}, but the token is for another fleet")]
     OtherFleet(FleetName),
-    #[error("there is a node {0} already: a token that shall replace it has to name it")]
+    #[error("node {0} already exists; to replace it, create a token that names it")]
     NameTaken(NodeId),
     #[error(
-        "the token does not grant the address {0}, and the request comes from another one: make one with `hafleet pki token create --address {0}`"
+        "the token does not grant the address {0}, and the request came from a different address; \
+         create a token with `hafleet pki token create --address {0}`"
     )]
     AddressNotGranted(IpAddr),
     #[error(
-        "too many tokens that are not good have come from {0}: {WRONG_PER_MINUTE} a minute are looked at; wait some seconds, and try again with a good one"
+        "too many invalid tokens from {0} (the limit is {WRONG_PER_MINUTE} per minute); wait a few \
+         seconds and retry with a valid token"
     )]
     TooMany(IpAddr),
     #[error("{0}")]
@@ -437,7 +440,7 @@ fn addresses_of(texts: &[String]) -> Result<Vec<IpAddr>, Failure> {
     if texts.len() > MAX_ADDRESSES {
         let found = texts.len();
         return Err(bad(format!(
-            "{found} are too many: {MAX_ADDRESSES} are allowed"
+            "{found} addresses exceed the limit of {MAX_ADDRESSES}"
         )));
     }
     let read = |text: &String| {
@@ -456,7 +459,7 @@ fn expiry(lasting: Option<&pbjson_types::Duration>, now: Timestamp) -> Result<Ti
     if !(1..=longest).contains(&seconds) {
         return Err(Failure::invalid(
             "lasting",
-            format!("{seconds} s is not allowed: 1 s to 24 h is"),
+            format!("{seconds} s is outside the allowed range of 1 s to 24 h"),
         ));
     }
     let until = now.as_second().saturating_add(seconds);
@@ -492,7 +495,7 @@ impl JoinService {
             && self.wrong.allow(source, Instant::now())
             && !self.wrong.would_allow(&source, Instant::now())
         {
-            tracing::warn!(%address, "too many join tokens that are not good: no more are looked at for some seconds");
+            tracing::warn!(%address, "too many invalid join tokens; rejecting requests from this address for a few seconds");
         }
         self.issuing.record_join(request, remote, &ended);
         ended
@@ -507,12 +510,12 @@ impl wire::join_server::Join for JoinService {
     ) -> Result<Response<wire::JoinResponse>, Status> {
         let joiner = request.extensions().get::<Joiner>().copied();
         let remote = joiner
-            .ok_or_else(|| Status::internal("where the request comes from is not known"))?
+            .ok_or_else(|| Status::internal("the request's source address is unknown"))?
             .remote;
         let request = request.into_inner();
         match self.answer(&request, remote) {
             Ok((node, certificate_pem)) => {
-                tracing::info!(%node, %remote, "a node has obtained its certificate by a token");
+                tracing::info!(%node, %remote, "issued a certificate to a joining node");
                 let credentials = &self.issuing.credentials;
                 let revocations = credentials.revocations();
                 let revocations = request.with_revocations.then(|| revocations.to_pem());

@@ -17,12 +17,15 @@ pub enum OwnCertificateError {
     Credentials(#[from] CredentialsError),
     /// The certificate has ended, and could not be renewed.
     #[error(
-        "{error}. This node could not renew it itself: {why}. `hafleet init --join HOST`, with a token, gives it another"
+        "{error}. Automatic renewal failed: {why}. Obtain a new certificate with `hafleet init \
+         --join HOST` and a join token"
     )]
     NotRenewed { error: Box<Self>, why: String },
     /// The certificate is another node's.
     #[error(
-        "{certificate} is the certificate of {found}, but this is node {node} of fleet {fleet}; issue one with `hafleet pki issue --node {node} --out {node}`, or set node_id and fleet to the certificate's"
+        "{certificate} belongs to {found}, but this is node {node} of fleet {fleet}; issue a \
+         certificate with `hafleet pki issue --node {node} --out {node}`, or set node_id and fleet \
+         to match the certificate"
     )]
     WrongIdentity {
         certificate: String,
@@ -32,7 +35,8 @@ pub enum OwnCertificateError {
     },
     /// The certificate does not hold for the address that others are told.
     #[error(
-        "{certificate} holds for {granted}, and `address` in agent.toml is {address}; issue one with `--address {address}`, or set address"
+        "{certificate} is valid for {granted}, but `address` in agent.toml is {address}; issue a \
+         certificate with `--address {address}`, or change `address`"
     )]
     AddressNotGranted {
         certificate: String,

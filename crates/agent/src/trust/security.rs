@@ -94,7 +94,7 @@ impl Guarded {
             .filter(|problem| ALSO_HERE.contains(&&*problem.id));
         let own = view.own().into_iter();
         let outdated = outdated(own.map(|own| &*own.report)).map(|problem| Problem {
-            sentence: "An older HAProxy runs than is installed".to_owned(),
+            sentence: "The running HAProxy is older than the installed version".to_owned(),
             next: "hafleet node reload NODE".to_owned(),
             ..problem
         });
@@ -121,9 +121,9 @@ impl Guarded {
         let path = self.key.display();
         (mode & 0o007 != 0).then(|| {
             let words = [
-                "Every user of the machine can read the node's key".to_owned(),
-                format!("Whoever has {path} can hand out specs as a leader does"),
-                format!("chmod o= {path}, then revoke the certificate if others use the machine"),
+                "The node's key is world-readable".to_owned(),
+                format!("Anyone who has {path} can distribute specs as if they were the leader"),
+                format!("chmod o= {path}, then revoke the certificate if the machine has other users"),
             ];
             self.problem("key-readable", Level::Critical, words)
         })
@@ -134,9 +134,9 @@ impl Guarded {
         let mut keys = self.authority_keys.iter();
         let key = keys.find(|key| key.try_exists().unwrap_or(true))?;
         let words = [
-            "The key of the fleet's authority is on a load balancer".to_owned(),
-            format!("Whoever has {} can be anyone in the fleet", key.display()),
-            "move it to a machine that serves nobody; agents need ca.pem alone".to_owned(),
+            "The root CA's key is on a load balancer".to_owned(),
+            format!("Anyone who has {} can impersonate any node or user", key.display()),
+            "move the key to a machine that serves no traffic; agents need only ca.pem".to_owned(),
         ];
         Some(self.problem("authority-key-here", Level::Warning, words))
     }
@@ -145,12 +145,12 @@ impl Guarded {
         (!self.local_users.is_empty()).then(|| {
             let words = [
                 format!(
-                    "As good as root on the machine: {}",
+                    "Local users with root-equivalent access: {}",
                     self.local_users.join("; ")
                 ),
-                "lb_agent.users names them: they give HAProxy any configuration without a token"
+                "lb_agent.users lets them send any HAProxy configuration without a token"
                     .to_owned(),
-                "leave out whoever need not be, or name lb_agent.tokens in its place".to_owned(),
+                "remove the users who do not need access, or use lb_agent.tokens instead".to_owned(),
             ];
             self.problem("lb-agent-open", Level::Information, words)
         })
@@ -160,9 +160,9 @@ impl Guarded {
     fn access_logs(&self) -> Option<Problem> {
         let directory = self.access_logs.as_ref()?;
         let words = [
-            "Every user of the machine can read access logs".to_owned(),
+            "Access logs are world-readable".to_owned(),
             format!(
-                "Addresses of requests may have tokens in them, such as in {}",
+                "Request URLs may contain tokens, for example in {}",
                 open_file(directory)?.display()
             ),
             format!("chmod -R o= {}", directory.display()),
@@ -175,9 +175,9 @@ impl Guarded {
         let spec = renderer.fleet.specs.newest()?;
         let warnings = renderer.resolver.known().agents.warnings(&spec.spec);
         let words = [
-            "Clients reach an agent through HAProxy".to_owned(),
+            "Clients can reach an agent through HAProxy".to_owned(),
             format!("In the spec, {}", warnings.first()?),
-            "take it out: hafleet spec get > spec.yaml, and apply that again".to_owned(),
+            "run `hafleet spec get > spec.yaml`, remove the server, and apply the file".to_owned(),
         ];
         Some(self.problem("clients-reach-agent", Level::Warning, words))
     }
@@ -191,9 +191,10 @@ impl Guarded {
             Some((program, open))
         })?;
         let words = [
-            "Others than root can change a program that root runs".to_owned(),
-            format!("They can write {}, and have {} do what they like", open.display(), program.display()),
-            "install it where root alone writes, such as /usr/local/bin, and have the agent's unit or agent.toml name it there".to_owned(),
+            "Other users can modify a binary that root runs".to_owned(),
+            format!("They can write to {}, and so make {} run arbitrary code", open.display(), program.display()),
+            "install the binary where only root can write, such as /usr/local/bin, and update its \
+             path in the agent's unit or agent.toml".to_owned(),
         ];
         Some(self.problem("program-open", Level::Warning, words))
     }
@@ -201,9 +202,9 @@ impl Guarded {
     fn root(&self, inspector: &Inspector) -> Option<Problem> {
         let because = inspector.process_user()?.root_because?;
         let words = [
-            "HAProxy faces the world as root".to_owned(),
+            "HAProxy serves traffic as root".to_owned(),
             because,
-            "name another user in the spec's global.user, where nothing needs root".to_owned(),
+            "set global.user in the spec to an unprivileged user, unless a feature needs root".to_owned(),
         ];
         Some(self.problem("haproxy-as-root", Level::Warning, words))
     }
@@ -214,9 +215,9 @@ impl Guarded {
                 "specs-unfiltered",
                 Level::Warning,
                 [
-                    "Specs of viewers and operators are not checked, and others with fewer bounds",
-                    "System calls cannot be filtered here",
-                    "give the agent's unit the SystemCallFilter= of the delivered one",
+                    "Viewers and operators cannot check specs, and other specs are checked in a weaker sandbox",
+                    "System call filtering (seccomp) is unavailable",
+                    "copy SystemCallFilter= from the packaged unit to the agent's unit",
                 ]
                 .map(str::to_owned),
             ),
@@ -224,9 +225,9 @@ impl Guarded {
                 "specs-see-files",
                 Level::Information,
                 [
-                    "Only the user's rights hold files back from specs that are checked",
-                    "Landlock is missing: Linux before 5.13, or a unit that forbids it",
-                    "take a newer kernel, or the SystemCallFilter= of the delivered unit",
+                    "Only file permissions restrict what a spec can read during validation",
+                    "Landlock is unavailable: Linux is older than 5.13, or the unit forbids it",
+                    "upgrade the kernel, or use SystemCallFilter= from the packaged unit",
                 ]
                 .map(str::to_owned),
             ),
@@ -235,9 +236,9 @@ impl Guarded {
                 "specs-unchecked",
                 Level::Warning,
                 [
-                    "No spec can be checked".to_owned(),
+                    "The node cannot validate any spec".to_owned(),
                     error.to_string(),
-                    format!("look at the agent's log on {}", self.node),
+                    format!("check the agent's log on {}", self.node),
                 ],
             ),
         };
@@ -252,9 +253,9 @@ impl Guarded {
             .iter()
             .find(|lead| lead.number > known(&lead.authority))?;
         let words = [
-            "Revoked certificates are still let in".to_owned(),
+            "Revoked certificates are still accepted".to_owned(),
             format!(
-                "{} has list {} of revoked certificates, and this is at list {}",
+                "{} has revocation list {}, but this node has list {}",
                 lead.node,
                 lead.number,
                 known(&lead.authority)
@@ -272,8 +273,8 @@ impl Guarded {
         }
         let words = [
             "The fleet has no identity, so another fleet's spec could replace its own".to_owned(),
-            "It gets one when all live agents know identities and a majority stores it".to_owned(),
-            "upgrade all agents, and see that a majority is live".to_owned(),
+            "An identity is assigned once all live agents support it and a quorum stores it".to_owned(),
+            "upgrade all agents, and make sure that a quorum is live".to_owned(),
         ];
         Some(self.problem("fleet-nameless", Level::Warning, words))
     }
@@ -286,9 +287,9 @@ impl Guarded {
         };
         let side = if ahead > 0 { "ahead of" } else { "behind" };
         let words = [
-            format!("The clock is {} s {side} the others'", ahead.unsigned_abs()),
-            "Certificates begin and end at the wrong time there".to_owned(),
-            "let chrony or systemd-timesyncd keep it".to_owned(),
+            format!("The clock is {} s {side} the other nodes", ahead.unsigned_abs()),
+            "Certificates become valid and expire at the wrong time on this node".to_owned(),
+            "synchronise the clock with chrony or systemd-timesyncd".to_owned(),
         ];
         Some(self.problem("clock-apart", level, words))
     }
@@ -297,9 +298,9 @@ impl Guarded {
         let secrets = cluster.document(DocumentKind::Secrets).borrow().clone()?;
         (!SealedText::is_sealed(secrets.body())).then(|| {
             let words = [
-                "The keys of the traffic's certificates are on the disk in clear".to_owned(),
-                "A live agent is of a version that could not read them sealed".to_owned(),
-                "upgrade all agents; they are sealed within a minute after that".to_owned(),
+                "The private keys of TLS certificates are stored unencrypted".to_owned(),
+                "A live agent is too old to read encrypted keys".to_owned(),
+                "upgrade all agents; the keys are then encrypted within a minute".to_owned(),
             ];
             self.problem("secrets-open", Level::Warning, words)
         })
@@ -330,9 +331,9 @@ impl Guarded {
         let mut nodes = sealed.nodes().filter_map(|node| node.parse().ok());
         let node = nodes.find(is_out)?;
         let words = [
-            "A revoked node can read the keys of the traffic's certificates".to_owned(),
-            format!("They are sealed to {node}, too"),
-            "hafleet certificate rotate-key, and then give the certificates new keys".to_owned(),
+            "A revoked node can decrypt the private keys of TLS certificates".to_owned(),
+            format!("The keys are also encrypted for {node}"),
+            "run `hafleet certificate rotate-key`, then reissue the certificates with new keys".to_owned(),
         ];
         Some(self.problem("secrets-of-revoked", Level::Warning, words))
     }

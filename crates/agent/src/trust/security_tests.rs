@@ -57,7 +57,7 @@ fn users_who_are_as_good_as_root_are_told_of() {
     assert!(told.sentence.contains("uid 1001"), "{told:?}");
     for file in ["", part] {
         let (_dir, none) = guarded(file);
-        assert_eq!(ids(none.local_users()), None, "root alone is root");
+        assert_eq!(ids(none.local_users()), None, "root itself is not reported");
     }
 }
 

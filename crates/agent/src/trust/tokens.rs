@@ -63,19 +63,22 @@ impl KeptToken {
 pub(crate) enum TokenRefusal {
     /// Never made here, or long forgotten, or its secret is another.
     #[error(
-        "this issuer does not know the token: it was made by another one, or taken back, or is long over; `hafleet pki token create` makes one"
+        "unknown token: it was created on another node, was removed, or expired long ago; create a \
+         new one with `hafleet pki token create`"
     )]
     Unknown,
     #[error(
-        "the token was used before, by node {0}, and is good once: make another one with `hafleet pki token create`; if you have not used it, somebody else has"
+        "the token was already used by node {0} and is single-use; create a new one with `hafleet \
+         pki token create`. If you did not use it, someone else did"
     )]
     Used(NodeId),
-    #[error("the token expired at {0}: make another one with `hafleet pki token create`")]
+    #[error("the token expired at {0}; create a new one with `hafleet pki token create`")]
     Expired(Timestamp),
     #[error("the token is for node {0}")]
     OtherNode(NodeId),
     #[error(
-        "all certificates of node {0} were revoked after the token was made, and the token with them: make another one with `hafleet pki token create`"
+        "all certificates of node {0} were revoked after the token was created, which invalidates \
+         the token; create a new one with `hafleet pki token create`"
     )]
     Revoked(NodeId),
     #[error(
@@ -117,7 +120,7 @@ impl Tokens {
         let good = after.iter().filter(|token| is_good(token, now)).count();
         if good >= MAX_GOOD {
             return Err(std::io::Error::other(format!(
-                "{MAX_GOOD} tokens are good already: take some back with `hafleet pki token remove`"
+                "the limit of {MAX_GOOD} valid tokens is reached; remove some with `hafleet pki token remove`"
             )));
         }
         after.push(token);
