@@ -22,7 +22,8 @@ use tokio::sync::watch;
 
 pub(crate) const PACE: Pace = super::revocations::PACE;
 
-/// The capacity of the record. Beyond it the oldest nodes are dropped first, because autoscaling adds nodes without end.
+/// The capacity of the record. When it is full, the oldest nodes are dropped before any user, because autoscaling keeps
+/// adding nodes.
 const MAX_ADMISSIONS: usize = 20_000;
 /// The timeout for fetching one peer's record.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
@@ -89,9 +90,9 @@ impl Admissions {
 
     /// Merges the record of `node` into this one.
     pub(crate) async fn fetch(&self, cluster: &Cluster, node: &NodeId) -> Result<(), String> {
-        let fetched = tokio::time::timeout(FETCH_TIMEOUT, Peer::admissions(cluster, node)).await;
-        let fetched = fetched.map_err(|_| format!("{node}: timed out"))??;
-        self.merge(fetched)
+        let response = tokio::time::timeout(FETCH_TIMEOUT, Peer::admissions(cluster, node)).await;
+        let response = response.map_err(|_| format!("{node}: timed out"))??;
+        self.merge(response)
             .map_err(|error| format!("{}: {error}", self.path.display()))
     }
 
@@ -122,17 +123,17 @@ fn merged(mut entries: Entries, admissions: Vec<Admission>) -> Entries {
     // A renewable certificate outlasts a later temporary one, unless the holder was revoked in between. The merge cannot know that,
     // so it keeps the latest start and the latest end: the entry may overstate access, but never understates it.
     let latest = |a, b| std::cmp::max_by_key(a, b, |at| instant(*at));
-    for new in admissions {
-        if Holder::from_path(&new.holder).is_none() || Holder::from_path(&new.admitted_by).is_none()
+    for admission in admissions {
+        if Holder::from_path(&admission.holder).is_none() || Holder::from_path(&admission.admitted_by).is_none()
         {
             continue;
         }
-        let key = [&new.holder, &new.role, &new.admitted_by].map(String::clone);
-        let entry = entries.entry(key).or_insert_with(|| new.clone());
-        entry.admitted_at = latest(entry.admitted_at, new.admitted_at);
-        entry.not_before = latest(entry.not_before, new.not_before);
-        let both_expire = entry.expires_at.and(new.expires_at);
-        entry.expires_at = both_expire.and(latest(entry.expires_at, new.expires_at));
+        let key = [&admission.holder, &admission.role, &admission.admitted_by].map(String::clone);
+        let entry = entries.entry(key).or_insert_with(|| admission.clone());
+        entry.admitted_at = latest(entry.admitted_at, admission.admitted_at);
+        entry.not_before = latest(entry.not_before, admission.not_before);
+        let both_expire = entry.expires_at.and(admission.expires_at);
+        entry.expires_at = both_expire.and(latest(entry.expires_at, admission.expires_at));
     }
     let excess = entries.len().saturating_sub(MAX_ADMISSIONS);
     if excess > 0 {
@@ -247,15 +248,15 @@ mod tests {
     #[test]
     fn record_survives_a_restart() {
         let directory = tempfile::tempdir().unwrap();
-        let before = Admissions::open(directory.path());
-        before
+        let original = Admissions::open(directory.path());
+        original
             .merge(vec![admission("person/eve", 1_500, None)])
             .unwrap();
-        let after = Admissions::open(directory.path());
+        let reopened = Admissions::open(directory.path());
         assert_eq!(
-            (after.list(), after.digest()),
-            (before.list(), before.digest())
+            (reopened.list(), reopened.digest()),
+            (original.list(), original.digest())
         );
-        assert_eq!(after.list().len(), 1);
+        assert_eq!(reopened.list().len(), 1);
     }
 }

@@ -1,6 +1,7 @@
-//! The fleet's issuer, as this node has it: with its key each node certifies itself.
+//! Access to the fleet's intermediate CA, with which each node issues its own certificate.
 //!
-//! It is among the fleet's secrets. One that was just made lies beside the node's certificate until the leader has stored it.
+//! The CA is stored in the fleet's secrets. A newly created CA is *pending*: it stays in files beside the node's
+//! certificate until the leader has stored it.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,12 +17,11 @@ use tokio::time::{sleep, timeout};
 use super::node_certificate::renewed_files;
 use crate::config::Config;
 
-/// How long a node waits for what the others have.
+/// The time that a node waits for the CA to be replicated to it.
 const ARRIVAL: Duration = Duration::from_secs(5);
-/// Between two looks at whether it is there.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// What finds the issuer that counts now. Cheap to clone.
+/// Finds the current intermediate CA. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Issuers {
     pub(crate) config: Arc<Config>,
@@ -30,77 +30,79 @@ pub(crate) struct Issuers {
 }
 
 impl Issuers {
-    /// The fleet's issuer, if it has one that an authority of ours stands behind.
+    /// Returns the fleet's intermediate CA, if there is one that a trusted root CA signed and has not revoked.
     pub(crate) fn newest(&self) -> Option<Issuer> {
         let secrets = self.certificates.open().ok()?;
-        let mut issuers = all(&self.config, &secrets);
-        issuers.find(|issuer| self.credentials.vouch_for_issuer(issuer))
+        let mut candidates = all(&self.config, &secrets);
+        candidates.find(|ca| self.credentials.vouch_for_issuer(ca))
     }
 
-    /// The same, as soon as there is one: a node that has just joined gets the fleet's secrets from the others.
+    /// Waits up to [`REPLICATION_TIMEOUT`] for the intermediate CA. A node that has just joined must first fetch the
+    /// fleet's secrets.
     pub(crate) async fn arriving(&self) -> Option<Issuer> {
-        let found = async {
+        let poll = async {
             loop {
                 match self.newest() {
-                    Some(issuer) => return issuer,
+                    Some(ca) => return ca,
                     None => sleep(LOOK).await,
                 }
             }
         };
-        timeout(ARRIVAL, found).await.ok()
+        timeout(ARRIVAL, poll).await.ok()
     }
 
-    /// Whether `issuer` is among the fleet's secrets.
-    pub(crate) fn is_stored(&self, issuer: &Issuer) -> bool {
+    /// Returns whether `ca` is stored in the fleet's secrets.
+    pub(crate) fn is_stored(&self, ca: &Issuer) -> bool {
         let secrets = self.certificates.open();
-        secrets.is_ok_and(|secrets| secrets.issuer() == Some(&issuer.to_secret()))
+        secrets.is_ok_and(|secrets| secrets.issuer() == Some(&ca.to_secret()))
     }
 }
 
-/// Where an issuer waits to be stored: its certificate and its key.
+/// Returns the paths of the pending CA's certificate and key.
 pub(crate) fn files(config: &Config) -> [PathBuf; 2] {
     [ISSUER_FILE, ISSUER_KEY_FILE].map(|name| config.identity_directory().join(name))
 }
 
-/// The issuer among `secrets`, and the one that waits to be stored. Whether an authority stands behind them, they do not say.
+/// Returns the CA in `secrets`, followed by the pending CA. Neither is verified against a root CA.
 pub(crate) fn all(config: &Config, secrets: &Secrets) -> impl Iterator<Item = Issuer> {
     let stored = secrets.issuer();
-    let stored = stored.and_then(|issuer| Issuer::from_secret(&config.fleet, issuer).ok());
+    let stored = stored.and_then(|secret| Issuer::from_secret(&config.fleet, secret).ok());
     stored.into_iter().chain(waiting(config))
 }
 
-/// The issuer that waits to be stored.
+/// Loads the pending CA, if there is one.
 pub(crate) fn waiting(config: &Config) -> Option<Issuer> {
     let [certificate, key] = files(config);
-    let issuer = Issuer::load(&config.fleet, &certificate, &key);
-    issuer.ok().filter(Issuer::is_fleets)
+    let ca = Issuer::load(&config.fleet, &certificate, &key);
+    ca.ok().filter(Issuer::is_fleets)
 }
 
-/// Makes a new key for this node and has `issuer` certify it, with the names that stand in `before`. Whoever is revoked stays so:
-/// the certificate goes back as far as that one.
+/// Generates a new key for this node and issues a certificate for it with the same names as `previous`.
+///
+/// The certificate inherits `held_since` from `previous`, so a revoked node stays revoked.
 ///
 /// # Errors
-/// In words, when there is none then.
+/// Returns a message if the certificate cannot be issued or written.
 pub(crate) fn certify_own(
     config: &Config,
-    issuer: &Issuer,
-    before: &CertificateFacts,
+    ca: &Issuer,
+    previous: &CertificateFacts,
 ) -> Result<(), String> {
-    let wanted = IssueRequest::like(before, config.issuer.valid_for());
-    let wanted = IssueRequest {
-        held_since: Some(before.held_since),
-        ..wanted.map_err(|error| error.to_string())?
+    let request = IssueRequest::like(previous, config.issuer.valid_for());
+    let request = IssueRequest {
+        held_since: Some(previous.held_since),
+        ..request.map_err(|error| error.to_string())?
     };
-    let certified = || {
+    let issue = || {
         let key = KeyRequest::make()?;
-        let certificate = issuer.certify(key.request(), &wanted, SystemTime::now())?;
+        let certificate = ca.certify(key.request(), &request, SystemTime::now())?;
         Ok(key.certified(certificate))
     };
-    let certified =
-        certified().map_err(|error: hafleet_identity::AuthorityError| with_causes(&error))?;
+    let issued =
+        issue().map_err(|error: hafleet_identity::AuthorityError| with_causes(&error))?;
     let directory = config.identity_directory();
     file::make_directory_with(&directory, 0o700)
         .map_err(|error| format!("{}: {error}", directory.display()))?;
-    let replaced = certified.replace(&renewed_files(config));
+    let replaced = issued.replace(&renewed_files(config));
     replaced.map_err(|error| with_causes(&error))
 }

@@ -1,5 +1,6 @@
-//! The port at which new nodes ask for their certificates. It is open while somebody may come: a token is good, or this node has
-//! an issuer of its own.
+//! The listener at which new nodes request their certificates.
+//!
+//! It is open only while a join token is valid, or permanently if this node has a per-node intermediate CA.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,12 +15,12 @@ use tokio_util::sync::CancellationToken;
 use super::joins::{Issuing, JoinService};
 use crate::ports::Port;
 
-/// Between two looks at whether anybody may come still.
+/// The interval between checks whether the listener is still needed.
 const LOOK: Duration = Duration::from_secs(1);
-/// How long whoever makes a token waits for the port.
+/// The time that the creation of a token waits for the listener to open.
 const OPENING: Duration = Duration::from_secs(3);
 
-/// The port, and whether it is open.
+/// A handle for opening the join listener on demand.
 #[derive(Debug)]
 pub(crate) struct Door {
     port: Port,
@@ -36,10 +37,10 @@ impl Door {
         }
     }
 
-    /// Has it opened, and waits until it is.
+    /// Wakes the [`serve`] task and waits until it is listening.
     ///
     /// # Errors
-    /// In words, why it is not.
+    /// Returns a message if the port is not open after [`OPEN_TIMEOUT`].
     pub(crate) async fn open(&self) -> Result<(), String> {
         let mut is_open = self.is_open.subscribe();
         self.wanted.notify_one();
@@ -55,68 +56,68 @@ impl Door {
     }
 }
 
-/// Serves new nodes until `stop`.
+/// Opens and closes the listener as needed, and serves join requests until `stop` is cancelled.
 pub(crate) async fn serve(
-    issuing: Arc<Issuing>,
+    enrollment: Arc<Issuing>,
     limits: ConnectionLimits,
     stop: CancellationToken,
 ) -> Result<(), String> {
-    let door = &issuing.door;
+    let handle = &enrollment.door;
     while !stop.is_cancelled() {
-        if !issuing.expects_somebody() {
+        if !enrollment.expects_somebody() {
             tokio::select! {
-                () = door.wanted.notified() => {}
+                () = handle.wanted.notified() => {}
                 () = stop.cancelled() => {}
             }
             continue;
         }
         tokio::select! {
-            listener = door.port.listen() => serve_on(listener, &issuing, limits.clone(), &stop).await?,
-            () = nobody_comes(&issuing) => door.port.give_up(),
+            listener = handle.port.listen() => serve_on(listener, &enrollment, limits.clone(), &stop).await?,
+            () = nobody_comes(&enrollment) => handle.port.give_up(),
             () = stop.cancelled() => {}
         }
     }
     Ok(())
 }
 
-/// Waits until nobody is expected any more.
-async fn nobody_comes(issuing: &Issuing) {
-    while issuing.expects_somebody() {
+/// Waits until the listener is no longer needed.
+async fn nobody_comes(enrollment: &Issuing) {
+    while enrollment.expects_somebody() {
         sleep(LOOK).await;
     }
 }
 
 async fn serve_on(
     listener: TcpListener,
-    issuing: &Arc<Issuing>,
+    enrollment: &Arc<Issuing>,
     limits: ConnectionLimits,
     stop: &CancellationToken,
 ) -> Result<(), String> {
-    let incoming = JoinIncoming::new(listener, &issuing.credentials, limits)
+    let incoming = JoinIncoming::new(listener, &enrollment.credentials, limits)
         .map_err(|error| with_causes(&error))?;
-    let address = issuing.issuers.config.issuer_address();
+    let address = enrollment.issuers.config.issuer_address();
     tracing::info!(%address, "listening for join requests");
-    let tell = |address| {
-        issuing
+    let advertise = |address| {
+        enrollment
             .cluster
             .report(|report| report.join_address = address);
     };
-    tell(Some(address));
-    issuing.door.is_open.send_replace(true);
-    let closing = async {
+    advertise(Some(address));
+    enrollment.door.is_open.send_replace(true);
+    let shutdown = async {
         tokio::select! {
-            () = nobody_comes(issuing) => {}
+            () = nobody_comes(enrollment) => {}
             () = stop.cancelled() => {}
         }
-        issuing.door.is_open.send_replace(false);
-        tell(None);
+        enrollment.door.is_open.send_replace(false);
+        advertise(None);
     };
     tonic::transport::Server::builder()
         .concurrency_limit_per_connection(1)
         .add_service(hafleet_api::join::server(JoinService::new(Arc::clone(
-            issuing,
+            enrollment,
         ))))
-        .serve_with_incoming_shutdown(incoming, closing)
+        .serve_with_incoming_shutdown(incoming, shutdown)
         .await
         .map_err(|error| with_causes(&error))
 }

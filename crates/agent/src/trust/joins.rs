@@ -1,4 +1,6 @@
-//! New nodes that obtain their certificates here, by a token, on a port of its own ([`super::join_listener`]).
+//! Issues certificates to new nodes that present a join token, and renews the certificates of callers.
+//!
+//! New nodes connect to a dedicated port ([`super::join_listener`]).
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -29,16 +31,15 @@ use super::tokens::{KeptToken, TokenRefusal, Tokens};
 use crate::audit::AuditLog;
 use crate::config::Config;
 
-/// How long a token is good unless it is said.
+/// The lifetime of a token whose creator specifies none.
 const DEFAULT_LASTING: Duration = Duration::from_secs(15 * 60);
-/// The longest that a token may be good.
 const MAX_LASTING: Duration = Duration::from_secs(24 * 3600);
-/// The most addresses of one node.
+/// The maximum number of IP addresses in a node's certificate.
 const MAX_ADDRESSES: usize = 16;
-/// How many tokens that are not good are looked at in a minute, from one address.
+/// The rate limit for invalid tokens from one source address.
 const WRONG_PER_MINUTE: NonZeroU32 = const { NonZeroU32::new(10).unwrap() };
 
-/// This node's part in certifying others.
+/// Manages this node's join tokens, and issues certificates to other nodes and to users.
 pub(crate) struct Issuing {
     pub(crate) issuers: Issuers,
     pub(crate) tokens: Tokens,
@@ -49,25 +50,25 @@ pub(crate) struct Issuing {
     pub(crate) audit: AuditLog,
 }
 
-/// Reads an issuer of a single node, certificate and key, and sees whether one of our authorities stands behind it.
+/// Loads a per-node intermediate CA from its certificate and key files, and verifies it against the trusted root CAs.
 ///
 /// # Errors
-/// In words, when it cannot be used.
+/// Returns a message if the CA cannot be loaded or is not trusted.
 pub(crate) fn issuer(
     fleet: &FleetName,
     [certificate, key]: [&Path; 2],
     credentials: &Credentials,
 ) -> Result<Issuer, String> {
-    let issuer = Issuer::load(fleet, certificate, key)
+    let ca = Issuer::load(fleet, certificate, key)
         .map_err(|error| format!("issuer: {}", with_causes(&error)))?;
-    if !credentials.vouch_for_issuer(&issuer) {
+    if !credentials.vouch_for_issuer(&ca) {
         let file = certificate.display();
         return Err(format!(
             "issuer.certificate: {file} is not signed by a root CA in this agent's ca.pem; create \
              an intermediate CA with `hafleet pki intermediate`"
         ));
     }
-    Ok(issuer)
+    Ok(ca)
 }
 
 impl Issuing {
@@ -75,30 +76,31 @@ impl Issuing {
         &self.issuers.config
     }
 
-    /// The file with the tokens of an agent that keeps its state in `data_dir`.
+    /// Returns the path of the token file in `data_dir`.
     pub(crate) fn tokens_in(data_dir: &Path) -> PathBuf {
         data_dir.join("join-tokens.json")
     }
 
-    /// The issuer by which this node certifies others: the fleet's, or else its own. Read anew each time, so that it can be replaced
-    /// like any certificate.
+    /// Returns the CA with which this node issues certificates: the fleet's intermediate CA, or else the per-node one.
+    ///
+    /// The CA is reloaded on every call, so it can be replaced like any other certificate.
     ///
     /// # Errors
-    /// In words, when there is none.
+    /// Returns a message if there is no usable CA.
     pub(crate) fn issuer(&self) -> Result<Issuer, String> {
         match (self.issuers.newest(), self.config().issuer.own()) {
-            (Some(issuer), _) => Ok(issuer),
-            (None, Some(own)) => issuer(&self.config().fleet, own, &self.credentials),
+            (Some(ca), _) => Ok(ca),
+            (None, Some(paths)) => issuer(&self.config().fleet, paths, &self.credentials),
             (None, None) => Err(format!("node {} has no intermediate CA", self.config().node_id)),
         }
     }
 
-    /// Whether somebody may come who wants to join: to an issuer of this node at any time.
+    /// Returns whether the join listener must be open: always with a per-node CA, and otherwise while a token is valid.
     pub(crate) fn expects_somebody(&self) -> bool {
         self.config().issuer.own().is_some() || self.tokens.has_good(Timestamp::now())
     }
 
-    /// Makes a token, and sees that its holder can ask.
+    /// Creates a token and makes sure that the join listener is open.
     pub(crate) async fn create(
         &self,
         request: &v1::CreateJoinTokenRequest,
@@ -110,13 +112,13 @@ impl Issuing {
         let node = node_of(&request.node_id)?;
         let addresses = addresses_of(&request.addresses)?;
         let expires_at = expiry(request.lasting.as_ref(), now)?;
-        let authority = self.credentials.authority_digest();
-        let authority = authority.ok_or_else(|| {
+        let root_ca_digest = self.credentials.authority_digest();
+        let root_ca_digest = root_ca_digest.ok_or_else(|| {
             Failure::Internal("this node's certificate is not signed by a trusted root CA".to_owned())
         })?;
         let secret = JoinToken::make_secret();
         let (id, secret) = secret.map_err(|error| Failure::Internal(error.to_string()))?;
-        let kept = KeptToken {
+        let stored = KeptToken {
             id: id.clone(),
             secret: Digest::of(secret.expose().as_bytes()),
             node: node.clone(),
@@ -128,8 +130,8 @@ impl Issuing {
             used_by: None,
             revoked_up_to_ms: self.revoked_up_to_ms(),
         };
-        let info = self.info(&kept);
-        let added = self.tokens.add(kept, now);
+        let info = self.info(&stored);
+        let added = self.tokens.add(stored, now);
         added
             .map_err(|error| Failure::Internal(format!("cannot store the token: {error}")))?;
         if let Err(reason) = self.door.open().await {
@@ -141,7 +143,7 @@ impl Issuing {
             secret,
             fleet: self.config().fleet.clone(),
             node,
-            authority,
+            authority: root_ca_digest,
             issuer: self.config().issuer_address(),
             expires_at,
         };
@@ -151,23 +153,24 @@ impl Issuing {
         })
     }
 
-    /// The tokens of this issuer.
+    /// Lists the tokens that this node created.
     pub(crate) fn list(&self) -> Vec<v1::JoinTokenInfo> {
-        let kept = self.tokens.list(Timestamp::now());
-        kept.iter().map(|token| self.info(token)).collect()
+        let stored = self.tokens.list(Timestamp::now());
+        stored.iter().map(|token| self.info(token)).collect()
     }
 
-    /// Takes a token back. Whether it was here.
+    /// Removes a valid token. Returns whether this node had it.
     pub(crate) fn remove(&self, id: &str) -> Result<bool, Failure> {
         let removed = self.tokens.remove(id, Timestamp::now());
         removed
             .map_err(|error| Failure::Internal(format!("cannot remove the token: {error}")))
     }
 
-    /// Certifies a new key for `caller`, with the names that it has, and notes that.
-    pub(crate) fn renew(&self, caller: &Caller, request: &[u8]) -> Result<String, Failure> {
-        let renewed = self.renewed(caller, request);
-        let (outcome, message) = match &renewed {
+    /// Issues a certificate with the same names as `caller`'s for the key in `csr`, and records the attempt in the
+    /// audit log.
+    pub(crate) fn renew(&self, caller: &Caller, csr: &[u8]) -> Result<String, Failure> {
+        let result = self.renewed(caller, csr);
+        let (outcome, message) = match &result {
             Ok(_) => (Outcome::Done, String::new()),
             Err(failure @ (Failure::NotRenewable { .. } | Failure::TemporaryCertificate(_))) => {
                 (Outcome::Denied, failure.to_string())
@@ -180,41 +183,42 @@ impl Issuing {
             method: "RenewCertificate".to_owned(),
             outcome: outcome.into(),
             message,
-            serial: renewed.as_deref().map(serial_of).unwrap_or_default(),
+            serial: result.as_deref().map(serial_of).unwrap_or_default(),
             ..v1::AuditRecord::default()
         }));
-        renewed
+        result
     }
 
-    /// Whoever has stolen a key cannot have certificates made for later with it, but in the last third of its life.
-    fn renewed(&self, caller: &Caller, request: &[u8]) -> Result<String, Failure> {
-        let facts = certificate::facts(&caller.certificate)
+    /// Renews a certificate only in the last third of its lifetime, so that a stolen key cannot be used earlier to
+    /// extend access.
+    fn renewed(&self, caller: &Caller, csr: &[u8]) -> Result<String, Failure> {
+        let details = certificate::facts(&caller.certificate)
             .map_err(|error| Failure::Internal(error.to_string()))?;
-        if facts.is_temporary {
+        if details.is_temporary {
             return Err(Failure::TemporaryCertificate("cannot be renewed"));
         }
-        let from = facts.renewable_from();
+        let from = details.renewable_from();
         if Timestamp::now() < from {
             return Err(Failure::NotRenewable { from });
         }
         let valid_for = match &caller.identity.principal {
             Principal::Node(_) => self.config().issuer.valid_for(),
-            Principal::Person { .. } => facts.lifetime().min(CERTIFICATE_VALIDITY),
+            Principal::Person { .. } => details.lifetime().min(CERTIFICATE_VALIDITY),
         };
-        let wanted = IssueRequest::like(&facts, valid_for)
+        let issue_request = IssueRequest::like(&details, valid_for)
             .map_err(|error| Failure::Internal(error.to_string()))?;
-        let wanted = IssueRequest {
-            held_since: Some(facts.held_since),
-            ..wanted
+        let issue_request = IssueRequest {
+            held_since: Some(details.held_since),
+            ..issue_request
         };
-        let certified = self
-            .certify(request, &wanted)
+        let certificate_pem = self
+            .certify(csr, &issue_request)
             .map_err(|error| match error {
                 CertifyError::BadRequest(problem) => Failure::invalid("request", problem),
                 CertifyError::Issuer(reason) => Failure::Internal(reason),
             })?;
         tracing::info!(holder = %caller.identity.principal, "renewed a certificate");
-        Ok(certified)
+        Ok(certificate_pem)
     }
 
     fn info(&self, token: &KeptToken) -> v1::JoinTokenInfo {
@@ -233,16 +237,17 @@ impl Issuing {
         }
     }
 
-    fn certify(&self, request: &[u8], wanted: &IssueRequest) -> Result<String, CertifyError> {
-        let issuer = self.issuer().map_err(CertifyError::Issuer)?;
-        let certified = issuer.certify(request, wanted, SystemTime::now());
-        certified.map_err(|error| match error {
+    fn certify(&self, csr: &[u8], issue_request: &IssueRequest) -> Result<String, CertifyError> {
+        let ca = self.issuer().map_err(CertifyError::Issuer)?;
+        let result = ca.certify(csr, issue_request, SystemTime::now());
+        result.map_err(|error| match error {
             AuthorityError::BadRequest { reason } => CertifyError::BadRequest(reason),
             error => CertifyError::Issuer(with_causes(&error)),
         })
     }
 
-    /// Does what `request` asks, if its token is good. The node that it is for, and the certificate.
+    /// Validates the token, issues a certificate and redeems the token. Returns the node's ID and the certificate in
+    /// PEM.
     fn join(
         &self,
         request: &wire::JoinRequest,
@@ -252,34 +257,34 @@ impl Issuing {
         if request.fleet != self.config().fleet.as_str() {
             return Err(JoinRefusal::OtherFleet(self.config().fleet.clone()));
         }
-        let named =
+        let requested_id =
             node_of(&request.node_id).map_err(|error| JoinRefusal::Bad(error.to_string()))?;
         let (id, secret) = (&request.token_id, &request.secret);
-        let token = self.tokens.check(id, secret, named.as_ref(), now)?;
+        let token = self.tokens.check(id, secret, requested_id.as_ref(), now)?;
         let revocations = self.credentials.revocations();
         if token.is_cancelled(&revocations) {
             return Err(TokenRefusal::Cancelled.into());
         }
-        let node = self.name_for(&token, named)?;
+        let node = self.name_for(&token, requested_id)?;
         let revoked_before = revocations.revoked_before(&Holder::Node(node.clone()));
         if revoked_before.is_some_and(|at| at.as_millisecond() > token.revoked_up_to_ms) {
             return Err(TokenRefusal::Revoked(node).into());
         }
         let addresses = granted(&token, &request.addresses, remote)?;
-        let wanted = IssueRequest {
+        let issue_request = IssueRequest {
             valid_for: self.config().issuer.valid_for(),
             revoked_before,
             ..IssueRequest::node(node.clone(), addresses)
         };
-        let certified = self.certify(&request.request, &wanted)?;
+        let certificate_pem = self.certify(&request.request, &issue_request)?;
         if let Some(creator) = token.creator() {
-            self.record(&certified, &creator)
+            self.record(&certificate_pem, &creator)
                 .map_err(JoinRefusal::Failed)?;
         }
-        // Only now: a request that could not be granted does not use the token up.
+        // Redeem the token last, so that a failed request does not consume it.
         match self.tokens.spend(id, secret, &node, now) {
-            Ok(Ok(())) => Ok((node, certified)),
-            Ok(Err(refusal)) => Err(refusal.into()),
+            Ok(Ok(())) => Ok((node, certificate_pem)),
+            Ok(Err(error)) => Err(error.into()),
             Err(error) => Err(JoinRefusal::Failed(format!(
                 "cannot record that the token was used: {error}"
             ))),
@@ -294,11 +299,12 @@ impl Issuing {
             .map_err(|error| format!("cannot record the certificate: {error}"))
     }
 
-    fn name_for(&self, token: &KeptToken, named: Option<NodeId>) -> Result<NodeId, JoinRefusal> {
-        if let Some(meant) = &token.node {
-            return Ok(meant.clone());
+    /// Returns the ID of the joining node. Only a token that names a node can reuse an existing ID.
+    fn name_for(&self, token: &KeptToken, requested_id: Option<NodeId>) -> Result<NodeId, JoinRefusal> {
+        if let Some(token_node) = &token.node {
+            return Ok(token_node.clone());
         }
-        let node = named.ok_or_else(|| {
+        let node = requested_id.ok_or_else(|| {
             JoinRefusal::Bad("the token does not name a node; specify one with --node".to_owned())
         })?;
         let is_known = self.cluster.view().borrow().member(&node).is_some();
@@ -308,21 +314,21 @@ impl Issuing {
         Ok(node)
     }
 
-    /// See [`KeptToken::revoked_up_to_ms`].
+    /// See [`StoredToken::revoked_up_to_ms`].
     fn revoked_up_to_ms(&self) -> i64 {
         let latest = self.credentials.revocations().latest_moment();
         latest.map_or(0, Timestamp::as_millisecond)
     }
 
-    fn record_join(&self, request: &wire::JoinRequest, remote: SocketAddr, ended: &Ended) {
-        let cut = |text: &str| text.chars().take(80).collect::<String>();
-        let (outcome, subject, message) = match ended {
+    fn record_join(&self, request: &wire::JoinRequest, remote: SocketAddr, result: &Ended) {
+        let truncate = |text: &str| text.chars().take(80).collect::<String>();
+        let (outcome, subject, message) = match result {
             Ok((node, _)) => (Outcome::Done, node.to_string(), String::new()),
-            Err(refusal) => (Outcome::Denied, cut(&request.node_id), refusal.to_string()),
+            Err(error) => (Outcome::Denied, truncate(&request.node_id), error.to_string()),
         };
-        let certificate = ended.as_ref().map(|(_, certificate)| certificate.as_str());
+        let certificate = result.as_ref().map(|(_, certificate)| certificate.as_str());
         let record = dated(v1::AuditRecord {
-            caller: format!("token {}", cut(&request.token_id)),
+            caller: format!("token {}", truncate(&request.token_id)),
             address: remote.to_string(),
             method: "Join".to_owned(),
             subject,
@@ -331,14 +337,14 @@ impl Issuing {
             serial: certificate.map(serial_of).unwrap_or_default(),
             ..v1::AuditRecord::default()
         });
-        match ended {
+        match result {
             Ok(_) => self.audit.record(record),
             Err(_) => self.audit.record_stranger(remote.ip(), record),
         }
     }
 }
 
-/// `record` of something that has just ended.
+/// Sets the time of `record` to now.
 fn dated(record: v1::AuditRecord) -> v1::AuditRecord {
     let now = Timestamp::now().as_millisecond();
     v1::AuditRecord {
@@ -347,11 +353,11 @@ fn dated(record: v1::AuditRecord) -> v1::AuditRecord {
     }
 }
 
-/// The serial number of a certificate that was just made.
+/// Returns the serial number of a certificate, or an empty string if it cannot be parsed.
 fn serial_of(pem: &str) -> String {
-    let facts = certificate::describe(pem);
-    facts
-        .map(|facts| facts.serial.to_string())
+    let details = certificate::describe(pem);
+    details
+        .map(|details| details.serial.to_string())
         .unwrap_or_default()
 }
 
@@ -362,7 +368,7 @@ enum CertifyError {
     Issuer(String),
 }
 
-/// Why a node may not join.
+/// The reason why a join request failed.
 #[derive(Debug, thiserror::Error)]
 enum JoinRefusal {
     #[error(transparent)]
@@ -397,30 +403,31 @@ impl From<CertifyError> for JoinRefusal {
 }
 
 impl From<&JoinRefusal> for Status {
-    fn from(refusal: &JoinRefusal) -> Self {
-        let words = refusal.to_string();
-        match refusal {
-            JoinRefusal::Bad(_) => Self::invalid_argument(words),
-            JoinRefusal::Failed(_) => Self::internal(words),
-            JoinRefusal::TooMany(_) => Self::resource_exhausted(words),
-            _ => Self::permission_denied(words),
+    fn from(error: &JoinRefusal) -> Self {
+        let message = error.to_string();
+        match error {
+            JoinRefusal::Bad(_) => Self::invalid_argument(message),
+            JoinRefusal::Failed(_) => Self::internal(message),
+            JoinRefusal::TooMany(_) => Self::resource_exhausted(message),
+            _ => Self::permission_denied(message),
         }
     }
 }
 
-/// The addresses that a node's certificate shall grant: those of the token, or that from which it asks.
+/// Returns the addresses for the node's certificate: the token's addresses or, if it has none, the request's source
+/// address. Fails if the node requests any other address.
 fn granted(
     token: &KeptToken,
-    asked: &[String],
+    requested: &[String],
     remote: IpAddr,
 ) -> Result<Vec<IpAddr>, JoinRefusal> {
-    let asked = addresses_of(asked).map_err(|error| JoinRefusal::Bad(error.to_string()))?;
+    let requested = addresses_of(requested).map_err(|error| JoinRefusal::Bad(error.to_string()))?;
     let granted = if token.addresses.is_empty() {
         vec![remote]
     } else {
         token.addresses.clone()
     };
-    match asked.iter().find(|address| !granted.contains(address)) {
+    match requested.iter().find(|address| !granted.contains(address)) {
         Some(other) => Err(JoinRefusal::AddressNotGranted(*other)),
         None => Ok(granted),
     }
@@ -436,69 +443,71 @@ fn node_of(text: &str) -> Result<Option<NodeId>, Failure> {
 }
 
 fn addresses_of(texts: &[String]) -> Result<Vec<IpAddr>, Failure> {
-    let bad = |problem: String| Failure::invalid("addresses", problem);
+    let invalid = |problem: String| Failure::invalid("addresses", problem);
     if texts.len() > MAX_ADDRESSES {
-        let found = texts.len();
-        return Err(bad(format!(
-            "{found} addresses exceed the limit of {MAX_ADDRESSES}"
+        let count = texts.len();
+        return Err(invalid(format!(
+            "{count} addresses exceed the limit of {MAX_ADDRESSES}"
         )));
     }
-    let read = |text: &String| {
+    let parse = |text: &String| {
         text.parse::<IpAddr>()
-            .map_err(|_| bad(format!("{text:?} is not an IP address")))
+            .map_err(|_| invalid(format!("{text:?} is not an IP address")))
     };
-    let read: Result<BTreeSet<_>, _> = texts.iter().map(read).collect();
-    Ok(read?.into_iter().collect())
+    let addresses: Result<BTreeSet<_>, _> = texts.iter().map(parse).collect();
+    Ok(addresses?.into_iter().collect())
 }
 
-fn expiry(lasting: Option<&pbjson_types::Duration>, now: Timestamp) -> Result<Timestamp, Failure> {
-    let seconds = lasting.map_or(DEFAULT_LASTING.as_secs().cast_signed(), |lasting| {
-        lasting.seconds
+fn expiry(ttl: Option<&pbjson_types::Duration>, now: Timestamp) -> Result<Timestamp, Failure> {
+    let seconds = ttl.map_or(DEFAULT_LASTING.as_secs().cast_signed(), |ttl| {
+        ttl.seconds
     });
-    let longest = MAX_LASTING.as_secs().cast_signed();
-    if !(1..=longest).contains(&seconds) {
+    let max_seconds = MAX_LASTING.as_secs().cast_signed();
+    if !(1..=max_seconds).contains(&seconds) {
         return Err(Failure::invalid(
             "lasting",
             format!("{seconds} s is outside the allowed range of 1 s to 24 h"),
         ));
     }
-    let until = now.as_second().saturating_add(seconds);
-    Timestamp::from_second(until).map_err(|error| Failure::Internal(error.to_string()))
+    let expires_at = now.as_second().saturating_add(seconds);
+    Timestamp::from_second(expires_at).map_err(|error| Failure::Internal(error.to_string()))
 }
 
-/// The service of the port.
+/// The gRPC service of the join listener.
 pub(crate) struct JoinService {
     issuing: Arc<Issuing>,
-    /// Tokens that were not good.
+    /// The rate limiter for invalid tokens.
     wrong: Rates<Source>,
 }
 
 impl JoinService {
-    pub(crate) fn new(issuing: Arc<Issuing>) -> Self {
+    pub(crate) fn new(enrollment: Arc<Issuing>) -> Self {
         Self {
-            issuing,
+            issuing: enrollment,
             wrong: Rates::per_minute(WRONG_PER_MINUTE),
         }
     }
 
-    /// Answers `request`, and notes it; but of an address from which too many tokens came that were not good, no token
-    /// is looked at, and nothing is noted: it could fill the audit log.
+    /// Handles `request` and records it in the audit log.
+    ///
+    /// A request from an address that has sent too many invalid tokens is rejected without checking its token. It is
+    /// not recorded either, because such requests could flood the audit log.
     fn answer(&self, request: &wire::JoinRequest, remote: SocketAddr) -> Ended {
         let address = remote.ip().to_canonical();
         let source = Source::from(address);
         if !self.wrong.would_allow(&source, Instant::now()) {
             return Err(JoinRefusal::TooMany(address));
         }
-        let ended = self.issuing.join(request, address);
-        let is_wrong = matches!(ended, Err(JoinRefusal::Token(_)));
-        if is_wrong
+        let result = self.issuing.join(request, address);
+        let is_invalid_token = matches!(result, Err(JoinRefusal::Token(_)));
+        if is_invalid_token
             && self.wrong.allow(source, Instant::now())
             && !self.wrong.would_allow(&source, Instant::now())
         {
             tracing::warn!(%address, "too many invalid join tokens; rejecting requests from this address for a few seconds");
         }
-        self.issuing.record_join(request, remote, &ended);
-        ended
+        self.issuing.record_join(request, remote, &result);
+        result
     }
 }
 
@@ -508,8 +517,8 @@ impl wire::join_server::Join for JoinService {
         &self,
         request: Request<wire::JoinRequest>,
     ) -> Result<Response<wire::JoinResponse>, Status> {
-        let joiner = request.extensions().get::<Joiner>().copied();
-        let remote = joiner
+        let peer = request.extensions().get::<Joiner>().copied();
+        let remote = peer
             .ok_or_else(|| Status::internal("the request's source address is unknown"))?
             .remote;
         let request = request.into_inner();
@@ -525,7 +534,7 @@ impl wire::join_server::Join for JoinService {
                     revocations_pem: revocations.unwrap_or_default(),
                 }))
             }
-            Err(refusal) => Err((&refusal).into()),
+            Err(error) => Err((&error).into()),
         }
     }
 }

@@ -1,12 +1,12 @@
-//! Certificates, revocation, joining and the fleet's secrets, kept up to date while the agent runs.
+//! Node and user certificates: issuance, renewal, revocation and joining.
 //!
-//! - [`node_certificate`] and [`renewal`]: its own certificate, key and authorities, from their files.
-//! - [`issuer`]: the fleet's, with which each node renews its certificate.
-//! - [`revocations`]: lists of revoked certificates, from and to all others.
-//! - [`tokens`], [`joins`] and [`join_listener`]: new nodes that obtain their certificates here.
-//! - [`admissions`]: the record of certified users and nodes.
+//! - [`node_certificate`] and [`renewal`]: load, reload and renew this node's certificate, key and root CAs.
+//! - [`issuer`]: finds the fleet's intermediate CA, with which each node renews its own certificate.
+//! - [`revocations`]: stores certificate revocation lists (CRLs) and exchanges them with peers.
+//! - [`tokens`], [`joins`] and [`join_listener`]: issue certificates to new nodes that present a join token.
+//! - [`admissions`]: records which users and nodes were issued certificates.
 //! - [`rpc`] and [`users`]: the RPC handlers.
-//! - [`security`]: what this node lacks of what keeps a fleet safe.
+//! - [`security`]: this node's part of `hafleet check security`.
 
 pub(crate) mod admissions;
 pub(crate) mod issuer;

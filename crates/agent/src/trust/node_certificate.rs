@@ -1,7 +1,8 @@
-//! The certificate that this node shows to others.
+//! Loads and validates the certificate that this node presents to peers and clients.
 //!
-//! Its files are those that `agent.toml` names, or the pair in the data directory that the agent has made itself
-//! ([`super::issuer`]): whichever was made last. So it renews itself also where it may not write to the first.
+//! The certificate and key come either from the files that `agent.toml` names or from the self-renewed pair in the data
+//! directory ([`super::issuer`]), whichever is newer. Renewal therefore works even if the configured files are
+//! read-only.
 
 use std::net::IpAddr;
 
@@ -9,19 +10,19 @@ use hafleet_identity::{Credentials, CredentialsError, Identity, IdentityFiles, c
 
 use crate::config::Config;
 
-/// Why a node's certificate cannot be used.
+/// The reason why this node's certificate cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum OwnCertificateError {
-    /// The certificate, key or authority cannot be used.
+    /// The certificate, key or root CA is unreadable or invalid.
     #[error(transparent)]
     Credentials(#[from] CredentialsError),
-    /// The certificate has ended, and could not be renewed.
+    /// The certificate has expired, and automatic renewal failed.
     #[error(
         "{error}. Automatic renewal failed: {why}. Obtain a new certificate with `hafleet init \
          --join HOST` and a join token"
     )]
     NotRenewed { error: Box<Self>, why: String },
-    /// The certificate is another node's.
+    /// The certificate belongs to a different node, user or fleet.
     #[error(
         "{certificate} belongs to {found}, but this is node {node} of fleet {fleet}; issue a \
          certificate with `hafleet pki issue --node {node} --out {node}`, or set node_id and fleet \
@@ -33,7 +34,7 @@ pub enum OwnCertificateError {
         node: String,
         fleet: String,
     },
-    /// The certificate does not hold for the address that others are told.
+    /// The certificate is not valid for the address that this node advertises.
     #[error(
         "{certificate} is valid for {granted}, but `address` in agent.toml is {address}; issue a \
          certificate with `--address {address}`, or change `address`"
@@ -46,17 +47,17 @@ pub enum OwnCertificateError {
 }
 
 impl OwnCertificateError {
-    /// Whether a new key and certificate with the same names would mend it.
+    /// Returns whether a new key and a certificate with the same names would fix this error.
     pub(crate) fn has_ended(&self) -> bool {
         use CredentialsError::{Expired, NotYetValid, WrongKey};
-        // The agent may have been stopped between writing one and the other.
-        let is_mended =
+        // `WrongKey` is included because the agent may have stopped between writing the key and the certificate.
+        let is_renewable =
             |error: &_| matches!(error, Expired { .. } | NotYetValid { .. } | WrongKey { .. });
-        matches!(self, Self::Credentials(error) if is_mended(error))
+        matches!(self, Self::Credentials(error) if is_renewable(error))
     }
 }
 
-/// Where the agent puts the certificate that it has made itself, with its key.
+/// Returns the paths at which the agent stores its self-renewed certificate and key.
 pub(crate) fn renewed_files(config: &Config) -> IdentityFiles {
     IdentityFiles {
         ca: config.tls.ca.clone(),
@@ -64,32 +65,32 @@ pub(crate) fn renewed_files(config: &Config) -> IdentityFiles {
     }
 }
 
-/// Where the certificate is that this node shows: the one that was made last.
+/// Returns the paths of the certificate to present: the newer of the configured and the self-renewed one.
 pub(crate) fn files(config: &Config) -> IdentityFiles {
-    let made = |files: &IdentityFiles| {
+    let not_before = |files: &IdentityFiles| {
         let pem = std::fs::read_to_string(&files.certificate).ok()?;
-        let facts = certificate::describe(&pem).ok()?;
-        Some(facts.not_before)
+        let details = certificate::describe(&pem).ok()?;
+        Some(details.not_before)
     };
     let renewed = renewed_files(config);
-    match made(&renewed) > made(&config.tls) {
+    match not_before(&renewed) > not_before(&config.tls) {
         true => renewed,
         false => config.tls.clone(),
     }
 }
 
-/// Reads this node's certificate and key, and sees whether they are its own.
+/// Loads this node's certificate and key, and checks that they match its configuration.
 ///
 /// # Errors
-/// Why others would not take them for this node's.
+/// Fails if the files are unusable, or if peers would not accept the certificate for this node and its address.
 pub fn load(config: &Config) -> Result<Credentials, OwnCertificateError> {
     let files = files(config);
-    let shown = || files.certificate.display().to_string();
+    let display_path = || files.certificate.display().to_string();
     let credentials = Credentials::load(&files)?;
     let expected = Identity::node(config.fleet.clone(), config.node_id.clone());
     if *credentials.identity() != expected {
         return Err(OwnCertificateError::WrongIdentity {
-            certificate: shown(),
+            certificate: display_path(),
             found: credentials.identity().to_string(),
             node: config.node_id.to_string(),
             fleet: config.fleet.to_string(),
@@ -99,7 +100,7 @@ pub fn load(config: &Config) -> Result<Credentials, OwnCertificateError> {
     if !granted.is_empty() && !granted.contains(&config.address().ip()) {
         let granted: Vec<_> = granted.iter().map(ToString::to_string).collect();
         return Err(OwnCertificateError::AddressNotGranted {
-            certificate: shown(),
+            certificate: display_path(),
             address: config.address().ip(),
             granted: granted.join(", "),
         });

@@ -1,4 +1,4 @@
-//! Weak points of this node's security. Each node judges itself, and `hafleet check security` puts the answers together.
+//! Detects security weaknesses of this node. `hafleet check security` combines the results of all nodes.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt as _;
@@ -19,33 +19,33 @@ use super::revocations;
 use crate::config::Config;
 use crate::health::{machines, outdated};
 
-/// The name that `hafleet pki init` gives the authority's key.
+/// The file name that `hafleet pki init` uses for the root CA's key.
 const AUTHORITY_KEY: &str = "ca-key.pem";
-/// Where `hafleet init` leaves it.
+/// The path at which `hafleet init` leaves the root CA's key.
 const LEFT_BY_INIT: &str = "/etc/hafleet/authority/ca-key.pem";
-/// What of the problems in `hafleet status` is one here, too.
+/// The IDs of the `hafleet status` problems that are also security problems.
 const ALSO_HERE: [&str; 2] = ["elb-in-clear", "server-on-loopback"];
-/// From so many seconds on AWS and name servers refuse who signs with a wrong clock.
+/// The clock skew, in seconds, at which AWS and name servers start to reject signed requests.
 const REFUSED_CLOCK_S: u64 = 300;
 
-/// What an agent's file says that matters here.
+/// The security checks of this node, with the parts of the agent configuration that they need.
 #[derive(Debug, Clone)]
 pub(crate) struct Guarded {
     node: NodeId,
     key: PathBuf,
-    /// Where the key of the fleet's authority would be, if somebody had copied it here or not taken it away.
+    /// The paths at which the root CA's key may have been copied to this node or left behind.
     authority_keys: [PathBuf; 2],
-    /// The users who may change what HAProxy serves without a token, besides root.
+    /// The local users, other than root, who may change HAProxy's configuration without a token.
     local_users: Vec<String>,
-    /// Where access logs are written.
+    /// The directory of the ELB access logs.
     access_logs: Option<PathBuf>,
-    /// The agent's program, as it was at the start.
+    /// The path of the agent's binary at startup.
     program: Option<PathBuf>,
 }
 
 impl Guarded {
     pub(crate) fn new(config: &Config) -> Self {
-        let users = config.lb_agent.as_ref().map(|part| part.local_users().0);
+        let users = config.lb_agent.as_ref().map(|lb_agent| lb_agent.local_users().0);
         let users = users.iter().flat_map(|users| users.besides_root());
         Self {
             node: config.node_id.clone(),
@@ -60,36 +60,36 @@ impl Guarded {
         }
     }
 
-    /// What is wrong on this node. A child is started for it, which takes some milliseconds.
+    /// Runs all checks. This spawns a child process, so it blocks for a few milliseconds.
     pub(crate) fn problems(
         &self,
         cluster: &Cluster,
         renderer: &Renderer,
-        revoked: &Revocations,
+        revocations: &Revocations,
     ) -> Vec<Problem> {
         let view = cluster.view().borrow().clone();
         let inspector = &renderer.inspector;
-        let programs = [self.program.as_deref(), inspector.program()];
-        let found = [
+        let binaries = [self.program.as_deref(), inspector.program()];
+        let problems = [
             self.readable_key(),
             self.authority_key(),
             self.local_users(),
             self.access_logs(),
             self.reached_agent(renderer),
             self.open_secrets(cluster),
-            self.secrets_of_revoked(cluster, &view, revoked),
+            self.secrets_of_revoked(cluster, &view, revocations),
             self.root(inspector),
             geteuid()
                 .is_root()
-                .then(|| self.open_program(programs))
+                .then(|| self.open_program(binaries))
                 .flatten(),
             self.unbounded_checks(inspector),
-            self.missing_revocations(&view, revoked),
+            self.missing_revocations(&view, revocations),
             self.nameless_fleet(&view),
             self.clock(&view),
         ];
-        let told = machines(view.own().into_iter());
-        let told = told
+        let status_problems = machines(view.own().into_iter());
+        let status_problems = status_problems
             .into_iter()
             .filter(|problem| ALSO_HERE.contains(&&*problem.id));
         let own = view.own().into_iter();
@@ -98,12 +98,12 @@ impl Guarded {
             next: "hafleet node reload NODE".to_owned(),
             ..problem
         });
-        let found = found.into_iter().flatten();
-        found.chain(told).chain(outdated).collect()
+        let problems = problems.into_iter().flatten();
+        problems.chain(status_problems).chain(outdated).collect()
     }
 
-    fn problem(&self, id: &str, level: Level, words: [String; 3]) -> Problem {
-        let [sentence, cause, next] = words;
+    fn problem(&self, id: &str, level: Level, texts: [String; 3]) -> Problem {
+        let [sentence, cause, next] = texts;
         Problem {
             id: id.to_owned(),
             level,
@@ -120,30 +120,30 @@ impl Guarded {
         let mode = std::fs::metadata(&self.key).ok()?.permissions().mode();
         let path = self.key.display();
         (mode & 0o007 != 0).then(|| {
-            let words = [
+            let texts = [
                 "The node's key is world-readable".to_owned(),
                 format!("Anyone who has {path} can distribute specs as if they were the leader"),
                 format!("chmod o= {path}, then revoke the certificate if the machine has other users"),
             ];
-            self.problem("key-readable", Level::Critical, words)
+            self.problem("key-readable", Level::Critical, texts)
         })
     }
 
     fn authority_key(&self) -> Option<Problem> {
-        // The agent's user may not look where root has left it, and need not: it is there.
+        // If root left the key in a directory that the agent's user cannot search, assume that it is still there.
         let mut keys = self.authority_keys.iter();
         let key = keys.find(|key| key.try_exists().unwrap_or(true))?;
-        let words = [
+        let texts = [
             "The root CA's key is on a load balancer".to_owned(),
             format!("Anyone who has {} can impersonate any node or user", key.display()),
             "move the key to a machine that serves no traffic; agents need only ca.pem".to_owned(),
         ];
-        Some(self.problem("authority-key-here", Level::Warning, words))
+        Some(self.problem("authority-key-here", Level::Warning, texts))
     }
 
     fn local_users(&self) -> Option<Problem> {
         (!self.local_users.is_empty()).then(|| {
-            let words = [
+            let texts = [
                 format!(
                     "Local users with root-equivalent access: {}",
                     self.local_users.join("; ")
@@ -152,14 +152,14 @@ impl Guarded {
                     .to_owned(),
                 "remove the users who do not need access, or use lb_agent.tokens instead".to_owned(),
             ];
-            self.problem("lb-agent-open", Level::Information, words)
+            self.problem("lb-agent-open", Level::Information, texts)
         })
     }
 
-    /// Those that agents of 0.2.0 and before have written.
+    /// Detects world-readable access logs, which agents up to 0.2.0 wrote.
     fn access_logs(&self) -> Option<Problem> {
         let directory = self.access_logs.as_ref()?;
-        let words = [
+        let texts = [
             "Access logs are world-readable".to_owned(),
             format!(
                 "Request URLs may contain tokens, for example in {}",
@@ -167,50 +167,51 @@ impl Guarded {
             ),
             format!("chmod -R o= {}", directory.display()),
         ];
-        Some(self.problem("access-logs-readable", Level::Warning, words))
+        Some(self.problem("access-logs-readable", Level::Warning, texts))
     }
 
-    /// People may lead clients there. Who did it with 0.2.0 and before was not warned.
+    /// Detects a spec that routes clients to an agent. Users may do that deliberately, but versions up to 0.2.0 did not
+    /// warn them.
     fn reached_agent(&self, renderer: &Renderer) -> Option<Problem> {
         let spec = renderer.fleet.specs.newest()?;
         let warnings = renderer.resolver.known().agents.warnings(&spec.spec);
-        let words = [
+        let texts = [
             "Clients can reach an agent through HAProxy".to_owned(),
             format!("In the spec, {}", warnings.first()?),
             "run `hafleet spec get > spec.yaml`, remove the server, and apply the file".to_owned(),
         ];
-        Some(self.problem("clients-reach-agent", Level::Warning, words))
+        Some(self.problem("clients-reach-agent", Level::Warning, texts))
     }
 
-    /// A program that root runs, and that others can replace.
-    fn open_program(&self, programs: [Option<&Path>; 2]) -> Option<Problem> {
-        let mut programs = programs.into_iter().flatten();
-        let (program, open) = programs.find_map(|program| {
-            let program = program.canonicalize().ok()?;
-            let open = file::open_to_others(&program)?.to_owned();
-            Some((program, open))
+    /// Detects a binary that root runs and that other users can replace.
+    fn open_program(&self, binaries: [Option<&Path>; 2]) -> Option<Problem> {
+        let mut binaries = binaries.into_iter().flatten();
+        let (binary, writable) = binaries.find_map(|binary| {
+            let binary = binary.canonicalize().ok()?;
+            let writable = file::open_to_others(&binary)?.to_owned();
+            Some((binary, writable))
         })?;
-        let words = [
+        let texts = [
             "Other users can modify a binary that root runs".to_owned(),
-            format!("They can write to {}, and so make {} run arbitrary code", open.display(), program.display()),
+            format!("They can write to {}, and so make {} run arbitrary code", writable.display(), binary.display()),
             "install the binary where only root can write, such as /usr/local/bin, and update its \
              path in the agent's unit or agent.toml".to_owned(),
         ];
-        Some(self.problem("program-open", Level::Warning, words))
+        Some(self.problem("program-open", Level::Warning, texts))
     }
 
     fn root(&self, inspector: &Inspector) -> Option<Problem> {
-        let because = inspector.process_user()?.root_because?;
-        let words = [
+        let reason = inspector.process_user()?.root_because?;
+        let texts = [
             "HAProxy serves traffic as root".to_owned(),
-            because,
+            reason,
             "set global.user in the spec to an unprivileged user, unless a feature needs root".to_owned(),
         ];
-        Some(self.problem("haproxy-as-root", Level::Warning, words))
+        Some(self.problem("haproxy-as-root", Level::Warning, texts))
     }
 
     fn unbounded_checks(&self, inspector: &Inspector) -> Option<Problem> {
-        let (id, level, words) = match inspector.sandbox().layers() {
+        let (id, level, texts) = match inspector.sandbox().layers() {
             Ok(layers) if !layers.calls => (
                 "specs-unfiltered",
                 Level::Warning,
@@ -242,118 +243,118 @@ impl Guarded {
                 ],
             ),
         };
-        Some(self.problem(id, level, words))
+        Some(self.problem(id, level, texts))
     }
 
     fn missing_revocations(&self, view: &View, revoked: &Revocations) -> Option<Problem> {
         let numbers = revoked.numbers();
-        let known = |authority| numbers.get(authority).copied().unwrap_or_default();
-        let leads = revocations::leads(view, revoked, &BTreeSet::new());
-        let lead = leads
+        let local_number = |authority| numbers.get(authority).copied().unwrap_or_default();
+        let sources = revocations::leads(view, revoked, &BTreeSet::new());
+        let source = sources
             .iter()
-            .find(|lead| lead.number > known(&lead.authority))?;
-        let words = [
+            .find(|source| source.number > local_number(&source.authority))?;
+        let texts = [
             "Revoked certificates are still accepted".to_owned(),
             format!(
                 "{} has revocation list {}, but this node has list {}",
-                lead.node,
-                lead.number,
-                known(&lead.authority)
+                source.node,
+                source.number,
+                local_number(&source.authority)
             ),
             format!("hafleet --endpoint {} pki publish-revocations", self.node),
         ];
-        Some(self.problem("revocation-missing", Level::Warning, words))
+        Some(self.problem("revocation-missing", Level::Warning, texts))
     }
 
-    /// Only a fleet that has a spec can have an identity.
+    /// Detects a fleet without an identity. A fleet cannot have an identity until it has a spec.
     fn nameless_fleet(&self, view: &View) -> Option<Problem> {
         let own = &view.own()?.report;
         if own.origin.is_some() || !own.held.contains_key(&DocumentKind::Spec) {
             return None;
         }
-        let words = [
+        let texts = [
             "The fleet has no identity, so another fleet's spec could replace its own".to_owned(),
             "An identity is assigned once all live agents support it and a quorum stores it".to_owned(),
             "upgrade all agents, and make sure that a quorum is live".to_owned(),
         ];
-        Some(self.problem("fleet-nameless", Level::Warning, words))
+        Some(self.problem("fleet-nameless", Level::Warning, texts))
     }
 
     fn clock(&self, view: &View) -> Option<Problem> {
-        let ahead = *clocks::apart(view).get(&self.node)?;
-        let level = match ahead.unsigned_abs() >= REFUSED_CLOCK_S {
+        let skew_s = *clocks::apart(view).get(&self.node)?;
+        let level = match skew_s.unsigned_abs() >= REFUSED_CLOCK_S {
             true => Level::Critical,
             false => Level::Warning,
         };
-        let side = if ahead > 0 { "ahead of" } else { "behind" };
-        let words = [
-            format!("The clock is {} s {side} the other nodes", ahead.unsigned_abs()),
+        let direction = if skew_s > 0 { "ahead of" } else { "behind" };
+        let texts = [
+            format!("The clock is {} s {direction} the other nodes", skew_s.unsigned_abs()),
             "Certificates become valid and expire at the wrong time on this node".to_owned(),
             "synchronise the clock with chrony or systemd-timesyncd".to_owned(),
         ];
-        Some(self.problem("clock-apart", level, words))
+        Some(self.problem("clock-apart", level, texts))
     }
 
     fn open_secrets(&self, cluster: &Cluster) -> Option<Problem> {
         let secrets = cluster.document(DocumentKind::Secrets).borrow().clone()?;
         (!SealedText::is_sealed(secrets.body())).then(|| {
-            let words = [
+            let texts = [
                 "The private keys of TLS certificates are stored unencrypted".to_owned(),
                 "A live agent is too old to read encrypted keys".to_owned(),
                 "upgrade all agents; the keys are then encrypted within a minute".to_owned(),
             ];
-            self.problem("secrets-open", Level::Warning, words)
+            self.problem("secrets-open", Level::Warning, texts)
         })
     }
 
-    /// Leaders of 0.2.0 and before seal new keys to revoked nodes, too.
+    /// Detects secrets that a revoked node can decrypt. Leaders up to 0.2.0 also encrypt new keys for revoked nodes.
     fn secrets_of_revoked(
         &self,
         cluster: &Cluster,
         view: &View,
-        revoked: &Revocations,
+        revocations: &Revocations,
     ) -> Option<Problem> {
         let secrets = cluster.document(DocumentKind::Secrets).borrow().clone()?;
         let sealed = SealedText::parse(secrets.body()).ok()?;
-        let is_out = |node: &NodeId| {
+        let is_revoked = |node: &NodeId| {
             let holder = Holder::Node(node.clone());
-            // Another machine may have come in its place: who is connected is not revoked.
+            // A new machine may have taken over the node ID. A connected node cannot be revoked.
             let mut members = view.members.iter();
-            let is_in = members.any(|member| {
+            let is_active = members.any(|member| {
                 let is_connected = member.link == Some(LinkState::Connected);
                 member.report.id == *node && (member.is_self || is_connected)
             });
-            !is_in
-                && revoked
+            !is_active
+                && revocations
                     .lists()
                     .any(|list| list.holders().contains_key(&holder))
         };
         let mut nodes = sealed.nodes().filter_map(|node| node.parse().ok());
-        let node = nodes.find(is_out)?;
-        let words = [
+        let node = nodes.find(is_revoked)?;
+        let texts = [
             "A revoked node can decrypt the private keys of TLS certificates".to_owned(),
             format!("The keys are also encrypted for {node}"),
             "run `hafleet certificate rotate-key`, then reissue the certificates with new keys".to_owned(),
         ];
-        Some(self.problem("secrets-of-revoked", Level::Warning, words))
+        Some(self.problem("secrets-of-revoked", Level::Warning, texts))
     }
 }
 
-/// A file in `directory` that every user of the machine can read.
+/// Searches `directory` recursively for a file that every local user can read.
 fn open_file(directory: &Path) -> Option<PathBuf> {
     let mode = |path: &Path| {
-        let found = path.metadata();
-        found.map_or(0, |found| found.permissions().mode())
+        let metadata = path.metadata();
+        metadata.map_or(0, |metadata| metadata.permissions().mode())
     };
     if mode(directory) & 0o001 == 0 {
         return None;
     }
     let mut entries = directory.read_dir().ok()?.flatten();
     entries.find_map(|entry| {
-        let (kind, path) = (entry.file_type().ok()?, entry.path());
-        match kind.is_dir() {
+        let (file_type, path) = (entry.file_type().ok()?, entry.path());
+        match file_type.is_dir() {
             true => open_file(&path),
-            false => (kind.is_file() && mode(&path) & 0o004 != 0).then_some(path),
+            false => (file_type.is_file() && mode(&path) & 0o004 != 0).then_some(path),
         }
     })
 }

@@ -1,7 +1,7 @@
-//! The join tokens of this node's issuer.
+//! Persistent storage of the join tokens that this node created.
 //!
-//! A token is good at the one issuer that made it, so that it can be used once without the fleet having to agree on it.
-//! Of the secret only a digest is kept.
+//! A token is valid only at the node that created it, so single use can be enforced without consensus. Only a digest of
+//! the secret is stored.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -15,22 +15,24 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-/// How long a token that is no longer good is remembered, so that its holder is told why.
+/// The time for which a token is kept after its expiry, so that a rejection can state the reason.
 const REMEMBERED: Duration = Duration::from_secs(24 * 3600);
-/// How many tokens may be good at once.
+/// The maximum number of tokens that are valid at the same time.
 const MAX_GOOD: usize = 1_000;
 
-/// A token as it is kept.
+/// A join token as stored on disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct KeptToken {
     pub(crate) id: String,
+    /// The digest of the secret.
     pub(crate) secret: Digest,
     pub(crate) node: Option<NodeId>,
     pub(crate) addresses: Vec<IpAddr>,
     pub(crate) expires_at_ms: i64,
     pub(crate) author: String,
     pub(crate) used_by: Option<NodeId>,
-    /// The latest moment up to which all certificates of any node were revoked, as far as that was known when it was made.
+    /// The latest revocation cutoff that was known when the token was created. A later cutoff for the joining node
+    /// invalidates the token.
     #[serde(default)]
     pub(crate) revoked_up_to_ms: i64,
     /// The serial number of the author's certificate. Empty in tokens that were created before 0.4.0.
@@ -58,10 +60,10 @@ impl KeptToken {
     }
 }
 
-/// Why a token is not good.
+/// The reason why a token is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum TokenRefusal {
-    /// Never made here, or long forgotten, or its secret is another.
+    /// The token was not created here or is no longer stored, or the secret is wrong.
     #[error(
         "unknown token: it was created on another node, was removed, or expired long ago; create a \
          new one with `hafleet pki token create`"
@@ -87,50 +89,50 @@ pub(crate) enum TokenRefusal {
     Cancelled,
 }
 
-/// All tokens of an issuer, in a file.
+/// This node's join tokens, backed by a JSON file.
 pub(crate) struct Tokens {
     path: PathBuf,
     kept: Mutex<Vec<KeptToken>>,
 }
 
 impl Tokens {
-    /// Those in the file at `path`; none if there is no file.
+    /// Loads the tokens from `path`. A missing file yields an empty store.
     ///
     /// # Errors
-    /// When the file cannot be read.
+    /// Fails if the file cannot be read or parsed.
     pub(crate) fn open(path: PathBuf) -> std::io::Result<Self> {
-        let kept = match std::fs::read(&path) {
+        let tokens = match std::fs::read(&path) {
             Ok(bytes) => serde_json::from_slice(&bytes).map_err(std::io::Error::other)?,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
             Err(error) => return Err(error),
         };
         Ok(Self {
             path,
-            kept: Mutex::new(kept),
+            kept: Mutex::new(tokens),
         })
     }
 
-    /// Keeps a new token.
+    /// Stores a new token.
     ///
     /// # Errors
-    /// When there are too many, or the file cannot be written.
+    /// Fails if [`MAX_VALID_TOKENS`] tokens are already valid, or if the file cannot be written.
     pub(crate) fn add(&self, token: KeptToken, now: Timestamp) -> std::io::Result<()> {
-        let mut kept = self.kept.lock();
-        let mut after = remembered(&kept, now);
-        let good = after.iter().filter(|token| is_good(token, now)).count();
-        if good >= MAX_GOOD {
+        let mut tokens = self.kept.lock();
+        let mut updated = remembered(&tokens, now);
+        let valid_count = updated.iter().filter(|token| is_good(token, now)).count();
+        if valid_count >= MAX_GOOD {
             return Err(std::io::Error::other(format!(
                 "the limit of {MAX_GOOD} valid tokens is reached; remove some with `hafleet pki token remove`"
             )));
         }
-        after.push(token);
-        self.write(&mut kept, after)
+        updated.push(token);
+        self.write(&mut tokens, updated)
     }
 
-    /// The token `id`, if it is good for `node`.
+    /// Returns the token `id` without redeeming it.
     ///
     /// # Errors
-    /// Why it is not.
+    /// Returns the reason if the token is not valid for `node`.
     pub(crate) fn check(
         &self,
         id: &str,
@@ -141,10 +143,12 @@ impl Tokens {
         find(&self.kept.lock(), id, secret, node, now).cloned()
     }
 
-    /// Spends the token `id` for `node`: of all that try, one succeeds. It is written down before this returns.
+    /// Marks the token `id` as used by `node`, and persists that before returning. Only one of several concurrent
+    /// callers succeeds.
     ///
     /// # Errors
-    /// Why it is not good, or that it cannot be written down; it is not spent then.
+    /// The inner error says why the token is invalid, and the outer error is a failed write. In both cases the token is
+    /// unchanged.
     pub(crate) fn spend(
         &self,
         id: &str,
@@ -152,45 +156,44 @@ impl Tokens {
         node: &NodeId,
         now: Timestamp,
     ) -> Result<Result<(), TokenRefusal>, std::io::Error> {
-        let mut kept = self.kept.lock();
-        if let Err(refusal) = find(&kept, id, secret, Some(node), now) {
-            return Ok(Err(refusal));
+        let mut tokens = self.kept.lock();
+        if let Err(error) = find(&tokens, id, secret, Some(node), now) {
+            return Ok(Err(error));
         }
-        let mut after = remembered(&kept, now);
-        for token in after.iter_mut().filter(|token| token.id == id) {
+        let mut updated = remembered(&tokens, now);
+        for token in updated.iter_mut().filter(|token| token.id == id) {
             token.used_by = Some(node.clone());
         }
-        self.write(&mut kept, after).map(Ok)
+        self.write(&mut tokens, updated).map(Ok)
     }
 
-    /// Takes the token `id` back. Whether it was there.
+    /// Removes the token `id` if it is still valid. Returns whether it was removed.
     ///
     /// # Errors
-    /// When the file cannot be written.
+    /// Fails if the file cannot be written.
     pub(crate) fn remove(&self, id: &str, now: Timestamp) -> std::io::Result<bool> {
-        let mut kept = self.kept.lock();
-        let is_there = kept
+        let mut tokens = self.kept.lock();
+        let exists = tokens
             .iter()
             .any(|token| token.id == id && is_good(token, now));
-        if is_there {
-            let mut after = remembered(&kept, now);
-            after.retain(|token| token.id != id);
-            self.write(&mut kept, after)?;
+        if exists {
+            let mut updated = remembered(&tokens, now);
+            updated.retain(|token| token.id != id);
+            self.write(&mut tokens, updated)?;
         }
-        Ok(is_there)
+        Ok(exists)
     }
 
-    /// Those that are good, and those that were used or have expired within the last day.
+    /// Returns all tokens, used or not, except those that expired more than [`RETENTION`] ago.
     pub(crate) fn list(&self, now: Timestamp) -> Vec<KeptToken> {
         remembered(&self.kept.lock(), now)
     }
 
-    /// Whether any is good.
     pub(crate) fn has_good(&self, now: Timestamp) -> bool {
         self.kept.lock().iter().any(|token| is_good(token, now))
     }
 
-    /// Whether a token without a name was used for `node`.
+    /// Returns whether a stored token was redeemed by `node`.
     pub(crate) fn has_named(&self, node: &NodeId) -> bool {
         self.kept
             .lock()
@@ -198,10 +201,10 @@ impl Tokens {
             .any(|token| token.used_by.as_ref() == Some(node))
     }
 
-    fn write(&self, kept: &mut Vec<KeptToken>, after: Vec<KeptToken>) -> std::io::Result<()> {
-        let bytes = serde_json::to_vec(&after).map_err(std::io::Error::other)?;
+    fn write(&self, tokens: &mut Vec<KeptToken>, updated: Vec<KeptToken>) -> std::io::Result<()> {
+        let bytes = serde_json::to_vec(&updated).map_err(std::io::Error::other)?;
         file::write(&self.path, &bytes, file::PRIVATE)?;
-        *kept = after;
+        *tokens = updated;
         Ok(())
     }
 }
@@ -210,33 +213,33 @@ fn is_good(token: &KeptToken, now: Timestamp) -> bool {
     token.used_by.is_none() && now.as_millisecond() < token.expires_at_ms
 }
 
-fn remembered(kept: &[KeptToken], now: Timestamp) -> Vec<KeptToken> {
-    let oldest = now.as_millisecond() - i64::try_from(REMEMBERED.as_millis()).unwrap_or(i64::MAX);
-    let recent = kept.iter().filter(|token| token.expires_at_ms > oldest);
+fn remembered(tokens: &[KeptToken], now: Timestamp) -> Vec<KeptToken> {
+    let cutoff_ms = now.as_millisecond() - i64::try_from(REMEMBERED.as_millis()).unwrap_or(i64::MAX);
+    let recent = tokens.iter().filter(|token| token.expires_at_ms > cutoff_ms);
     recent.cloned().collect()
 }
 
 fn find<'a>(
-    kept: &'a [KeptToken],
+    stored: &'a [KeptToken],
     id: &str,
     secret: &str,
     node: Option<&NodeId>,
     now: Timestamp,
 ) -> Result<&'a KeptToken, TokenRefusal> {
-    // Digests are compared, so that how long it takes says nothing about the secret.
+    // Compare digests, so that the timing of the comparison reveals nothing about the secret.
     let secret = Digest::of(secret.as_bytes());
-    let mut tokens = kept.iter();
+    let mut tokens = stored.iter();
     let token = tokens.find(|token| token.id == id && token.secret == secret);
     let token = token.ok_or(TokenRefusal::Unknown)?;
-    if let Some(by) = &token.used_by {
-        return Err(TokenRefusal::Used(by.clone()));
+    if let Some(used_by) = &token.used_by {
+        return Err(TokenRefusal::Used(used_by.clone()));
     }
     if now.as_millisecond() >= token.expires_at_ms {
-        let at = Timestamp::from_millisecond(token.expires_at_ms).unwrap_or_default();
-        return Err(TokenRefusal::Expired(at));
+        let expires_at = Timestamp::from_millisecond(token.expires_at_ms).unwrap_or_default();
+        return Err(TokenRefusal::Expired(expires_at));
     }
     match (&token.node, node) {
-        (Some(meant), Some(node)) if meant != node => Err(TokenRefusal::OtherNode(meant.clone())),
+        (Some(token_node), Some(node)) if token_node != node => Err(TokenRefusal::OtherNode(token_node.clone())),
         _ => Ok(token),
     }
 }

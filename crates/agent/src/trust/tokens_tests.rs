@@ -1,4 +1,4 @@
-//! Tokens are good once, for a while, for whom they name, and across a restart.
+//! Tests of single use, expiry, node binding and persistence of join tokens.
 
 use std::sync::Arc;
 
@@ -32,7 +32,7 @@ fn open(directory: &tempfile::TempDir) -> Tokens {
 }
 
 #[test]
-fn a_token_is_good_once_even_after_a_restart() {
+fn token_is_single_use_across_restarts() {
     let directory = tempfile::tempdir().unwrap();
     let tokens = open(&directory);
     tokens.add(token("a", Some("lb9")), at(0)).unwrap();
@@ -43,31 +43,31 @@ fn a_token_is_good_once_even_after_a_restart() {
         Ok(())
     );
     for tokens in [&tokens, &open(&directory)] {
-        let again = tokens.spend("a", "secret", &id("lb9"), at(3)).unwrap();
-        assert_eq!(again, Err(TokenRefusal::Used(id("lb9"))));
+        let second_use = tokens.spend("a", "secret", &id("lb9"), at(3)).unwrap();
+        assert_eq!(second_use, Err(TokenRefusal::Used(id("lb9"))));
         assert!(tokens.has_named(&id("lb9")));
     }
 }
 
 #[test]
-fn of_many_that_spend_a_token_at_once_one_succeeds() {
+fn only_one_concurrent_redemption_succeeds() {
     let directory = tempfile::tempdir().unwrap();
     let tokens = Arc::new(open(&directory));
     tokens.add(token("a", None), at(0)).unwrap();
-    let spend = |number: u8| {
+    let redeem = |number: u8| {
         let tokens = Arc::clone(&tokens);
         std::thread::spawn(move || {
             let node = id(&format!("lb{number}"));
             tokens.spend("a", "secret", &node, at(1)).unwrap().is_ok()
         })
     };
-    let spending: Vec<_> = (0..16).map(spend).collect();
-    let spent = spending.into_iter().filter_map(|thread| thread.join().ok());
-    assert_eq!(spent.filter(|spent| *spent).count(), 1);
+    let threads: Vec<_> = (0..16).map(redeem).collect();
+    let results = threads.into_iter().filter_map(|thread| thread.join().ok());
+    assert_eq!(results.filter(|results| *results).count(), 1);
 }
 
 #[test]
-fn a_token_is_refused_with_the_reason() {
+fn rejection_states_the_reason() {
     let directory = tempfile::tempdir().unwrap();
     let tokens = open(&directory);
     tokens.add(token("a", Some("lb9")), at(0)).unwrap();
@@ -83,8 +83,8 @@ fn a_token_is_refused_with_the_reason() {
         check("a", "secret", Some(&other), at(1)),
         Err(TokenRefusal::OtherNode(id("lb9")))
     );
-    let late = check("a", "secret", None, at(60_000));
-    assert_eq!(late, Err(TokenRefusal::Expired(at(60_000))));
+    let expired = check("a", "secret", None, at(60_000));
+    assert_eq!(expired, Err(TokenRefusal::Expired(at(60_000))));
     assert!(tokens.remove("a", at(1)).unwrap());
     assert!(!tokens.remove("a", at(1)).unwrap());
     assert_eq!(
@@ -94,12 +94,12 @@ fn a_token_is_refused_with_the_reason() {
 }
 
 #[test]
-fn tokens_are_forgotten_some_time_after_their_end_and_are_limited() {
+fn valid_tokens_are_limited_and_expired_tokens_are_pruned() {
     let directory = tempfile::tempdir().unwrap();
     let tokens = open(&directory);
     for number in 0..MAX_GOOD {
         let token = token(&number.to_string(), None);
-        // Written down by the last of them.
+        // Bypass `add`, which would rewrite the file for every token.
         tokens.kept.lock().push(token);
     }
     assert!(tokens.add(token("more", None), at(0)).is_err());
@@ -118,13 +118,13 @@ fn tokens_are_forgotten_some_time_after_their_end_and_are_limited() {
 }
 
 #[test]
-fn a_token_that_cannot_be_written_down_is_not_spent() {
+fn failed_write_does_not_redeem_the_token() {
     let directory = tempfile::tempdir().unwrap();
     let tokens = open(&directory);
     tokens.add(token("a", None), at(0)).unwrap();
-    let gone = directory.path().join("gone");
+    let missing_directory = directory.path().join("gone");
     let tokens = Tokens {
-        path: gone.join("tokens.json"),
+        path: missing_directory.join("tokens.json"),
         ..tokens
     };
     assert!(tokens.spend("a", "secret", &id("lb9"), at(1)).is_err());
