@@ -49,7 +49,7 @@ pub(crate) async fn serve(
     let tls = config.has_tls().then_some(&api.credentials);
     let visitors = Visitors::listen(listener, tls.map(Arc::as_ref), limits.connections(), None);
     let visitors = visitors.map_err(|error| with_causes(&error))?;
-    tracing::info!(address = %config.listen, tls = config.has_tls(), "listening for clients of ELB");
+    tracing::info!(address = %config.listen, tls = config.has_tls(), "listening for ELB API requests");
     let ec2 = ec2(Ec2Settings {
         lifecycle: false,
         ..Ec2Settings::default()
@@ -194,12 +194,12 @@ impl Elb for AgentElb {
             Ok(Err(error)) => {
                 tracing::warn!(
                     error = with_causes(&error),
-                    "EC2 does not say how instances stand"
+                    "cannot query instance states from EC2"
                 );
                 None
             }
             Err(_) => {
-                tracing::warn!("EC2 is slow to say how instances stand");
+                tracing::warn!("timed out querying instance states from EC2");
                 None
             }
         }

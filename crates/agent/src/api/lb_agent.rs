@@ -54,7 +54,7 @@ pub(crate) async fn serve(
         which_user(config.keys(), &api),
     );
     let visitors = visitors.map_err(|error| with_causes(&error))?;
-    tracing::info!(address = %config.listen, tls = config.tls, "listening for callers of lb-agent");
+    tracing::info!(address = %config.listen, tls = config.tls, "listening for lb-agent requests");
     let agent = AgentLb {
         api,
         scope: config.scope,

@@ -61,7 +61,7 @@ impl Questions for QueryApi {
 
     #[expect(
         clippy::disallowed_methods,
-        reason = "an expression has a budget, and few have a turn at once"
+        reason = "each expression has a budget, and permits limit concurrency"
     )]
     async fn evaluate(
         &self,
@@ -96,7 +96,7 @@ impl NodeStatistics for QueryApi {
     ) -> Result<Part, NoPart> {
         let view = self.fleet.view();
         let member = view.member(node);
-        let member = member.ok_or_else(|| NoPart::silent("it is no longer known".to_owned()))?;
+        let member = member.ok_or_else(|| NoPart::silent("the node is no longer a member".to_owned()))?;
         self.part_of(member, wanted, timeout).await
     }
 
@@ -171,7 +171,7 @@ impl QueryApi {
             let forward = forward.map_err(|error| NoPart::silent(error.to_string()))?;
             let part = forward.part(wanted, timeout).await?;
             if part.message.node_id != id.to_string() {
-                let words = format!("{} answered in its place", part.message.node_id);
+                let words = format!("node {} responded instead", part.message.node_id);
                 return Err(NoPart::silent(words));
             }
             Ok(part)
@@ -179,21 +179,21 @@ impl QueryApi {
         let part = tokio::time::timeout(timeout, part).await;
         part.map_err(|_| {
             let waited = began.elapsed().as_millis();
-            NoPart::silent(format!("it did not answer within {waited} ms"))
+            NoPart::silent(format!("timed out after {waited} ms"))
         })?
     }
 
     /// What this node contributes, or why it cannot.
     async fn own_part(&self, wanted: &Wanted) -> Result<Part, String> {
         let view = self.fleet.view();
-        let own = view.own().ok_or("this node does not know itself yet")?;
+        let own = view.own().ok_or("this node is still starting")?;
         let seen = self.local.last_seen.borrow().clone();
         let figures = match wanted.figures {
             true => {
                 let figures = self.local.figures().await;
                 let figures = figures.map_err(|error| with_causes(&error))?;
                 if !figures.serves {
-                    return Err("no HAProxy runs there".to_owned());
+                    return Err("HAProxy is not running".to_owned());
                 }
                 Some(figures)
             }
@@ -247,14 +247,14 @@ impl QueryApi {
             .map(hafleet_query::RowKind::mask)
             .sum();
         let needs_info = wanted.needs_info();
-        let garbled = |error| format!("HAProxy's statistics cannot be read: {error}");
+        let garbled = |error| format!("cannot parse HAProxy's statistics: {error}");
         if mask == 0 && !needs_info {
             let page = Statistics::parse(NO_ROWS).map_err(garbled)?;
             return Ok((page, ProcessInfo::default()));
         }
         let words = self.local.renderer.inspector.words(mask, needs_info).await;
         let words = words.map_err(|error| with_causes(&error))?;
-        let words = words.ok_or("no HAProxy runs there")?;
+        let words = words.ok_or("HAProxy is not running")?;
         let page = if mask == 0 { NO_ROWS } else { &words.stat };
         let page = Statistics::parse(page).map_err(garbled)?;
         Ok((page, ProcessInfo::parse(&words.info)))
@@ -302,7 +302,7 @@ fn known(view: &View, with_witnesses: bool) -> impl Iterator<Item = &Member> {
 }
 
 fn dead(reason: &str) -> String {
-    format!("it is not live: {reason}")
+    format!("the node is unreachable: {reason}")
 }
 
 fn missing(node: &NodeId, reason: String) -> Missing {
@@ -324,7 +324,7 @@ fn beginning(view: &View) -> Asked {
     };
     let unmet = view.unmet_seeds.iter().map(|seed| Missing {
         node_id: seed.clone(),
-        reason: "it is one of the seeds, and nobody has met it yet".to_owned(),
+        reason: "this seed has not been contacted yet".to_owned(),
     });
     Asked {
         parts: Vec::new(),

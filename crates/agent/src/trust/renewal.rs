@@ -117,7 +117,7 @@ impl RenewalLoop {
             tracing::info!(
                 serial = %after.serial,
                 until = %after.not_after,
-                "this node's certificate was replaced; new connections use it"
+                "reloaded this node's certificate; new connections use it"
             );
         }
         Ok(())
@@ -130,7 +130,7 @@ impl RenewalLoop {
             .revocations()
             .is_revoked(&facts.revocable());
         let revoked = revoked.then_some(
-            "it has been revoked: `hafleet init --join HOST` there, with a token, gives it another",
+            "it has been revoked; run `hafleet init --join HOST` on that node with a join token to obtain a new one",
         );
         CertificateState {
             serial: facts.serial.to_string(),
@@ -151,7 +151,9 @@ impl RenewalLoop {
             let until = self.credentials.facts().not_after;
             tracing::warn!(
                 %until,
-                "this node's certificate ends soon, and then nobody takes its connections: `hafleet pki issuer`, with the authority's key, has all nodes renew themselves"
+                "this node's certificate expires soon, and peers will then reject its connections; \
+                 run `hafleet pki intermediate` with the root CA's key so that all nodes renew \
+                 automatically"
             );
         }
     }
@@ -234,7 +236,7 @@ impl RenewalLoop {
             let issuers = live.filter(|member| member.report.join_address.is_some());
             issuers.map(|member| member.report.id.clone()).collect()
         };
-        let mut failure = "no live node has an issuer".to_owned();
+        let mut failure = "no live node has an intermediate CA".to_owned();
         for node in issuers {
             let key = KeyRequest::make().map_err(|error| error.to_string())?;
             let asked = match Peer::to(&self.cluster, &node) {
@@ -280,7 +282,7 @@ impl Reconcile for RenewalLoop {
             self.credentials.know_issuer(Arc::clone(issuer));
         }
         if let Err(error) = self.renew(issuer.as_deref()).await {
-            taken = taken.and(Err(format!("it could not be renewed: {error}")));
+            taken = taken.and(Err(format!("renewal failed: {error}")));
         }
         let state = self.state(taken.as_ref().err().map(String::as_str));
         self.warn(&state);
@@ -291,15 +293,15 @@ impl Reconcile for RenewalLoop {
         });
         match (taken, self.bring_issuer(issuer.as_deref()).await) {
             (Err(error), _) => {
-                Outcome::Failed(format!("{error}; what was in use before stays in use"))
+                Outcome::Failed(format!("{error}; keeping the previous certificate"))
             }
             (Ok(()), Err(error)) => {
-                Outcome::Failed(format!("the fleet's issuer is not stored yet: {error}"))
+                Outcome::Failed(format!("the fleet's intermediate CA is not stored yet: {error}"))
             }
             (Ok(()), Ok(true)) => Outcome::Done,
             (Ok(()), Ok(false)) => Outcome::later(
                 NO_LEADER_PAUSE,
-                "nobody leads who could store the fleet's issuer",
+                "waiting for a leader to store the fleet's intermediate CA",
             ),
         }
     }

@@ -82,10 +82,10 @@ impl RevocationStore {
             match taken {
                 Ok(Ok(_)) => {}
                 Ok(Err(error)) => {
-                    tracing::warn!(%error, "{}: this list does not count", path.display());
+                    tracing::warn!(%error, "{}: ignoring an invalid revocation list", path.display());
                 }
                 Err(error) => {
-                    tracing::error!(%error, "{}: this list of revoked certificates cannot be read", path.display());
+                    tracing::error!(%error, "{}: cannot read the revocation list", path.display());
                 }
             }
         }
@@ -105,13 +105,13 @@ impl RevocationStore {
             Ok(file) => file,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return,
             Err(error) => {
-                tracing::warn!(%error, "{}: these lists of revoked certificates cannot be read", path.display());
+                tracing::warn!(%error, "{}: cannot read the revocation lists", path.display());
                 return;
             }
         };
         for list in revocation::split(&file) {
             if let Err(error) = self.take(&list) {
-                tracing::warn!(%error, "{}: a list in it does not count", path.display());
+                tracing::warn!(%error, "{}: ignoring a revocation list in this file", path.display());
             }
         }
     }
@@ -134,7 +134,7 @@ impl RevocationStore {
             number = list.number(),
             revoked = list.revoked().len(),
             holders = list.holders().len(),
-            "a newer list of revoked certificates counts from now on"
+            "applied a new revocation list"
         );
         Ok((list, is_newer))
     }
@@ -197,7 +197,7 @@ impl RevocationStore {
             let nodes: Vec<_> = self.lacking(&view).map(NodeId::as_str).collect();
             tracing::warn!(
                 nodes = nodes.join(", "),
-                "these nodes do not have the newest list of revoked certificates yet"
+                "these nodes do not have the latest revocation list yet"
             );
         }
     }
@@ -292,7 +292,7 @@ impl RevocationLoop {
             return Some(left);
         }
         tracing::info!(
-            "this node takes documents from others: it has asked whom the fleet has thrown out"
+            "revocation check finished; accepting documents from peers"
         );
         self.cluster.revocation_check().finish();
         None
@@ -311,7 +311,7 @@ impl RevocationLoop {
                     }
                     self.merged.extend(lead.digest);
                 }
-                Err(error) => failure = Err(format!("the list of {}: {error}", lead.node)),
+                Err(error) => failure = Err(format!("cannot fetch the revocation list from {}: {error}", lead.node)),
             }
         }
         failure
@@ -374,7 +374,7 @@ impl Reconcile for RevocationLoop {
             (Err(failure), _) => Outcome::Failed(failure),
             (Ok(()), Some(left)) => Outcome::later(
                 left,
-                "seeds are waited for, to hear whom the fleet has thrown out",
+                "waiting for revocation lists from the seeds",
             ),
             (Ok(()), None) => Outcome::Done,
         }

@@ -199,7 +199,7 @@ pub(crate) async fn renew(
     let caller = caller(&request)?.clone();
     if let Some(node) = &caller.via {
         // It could keep the key.
-        let words = format!("node {node} hands it on, and this is asked of an agent directly");
+        let words = format!("the request was relayed by node {node}; renewal requires a direct connection to an agent");
         return Err(Status::permission_denied(words));
     }
     trust.confirm_caller(&caller).await?;
@@ -240,8 +240,8 @@ impl TrustApi {
         }
         let Some(issuer) = issuers.first() else {
             return Err(Failure::NoIssuer(match request.issuer.as_str() {
-                "" => "no live node has an issuer".to_owned(),
-                named => format!("node {named} is not live or has no issuer"),
+                "" => "no live node has an intermediate CA".to_owned(),
+                named => format!("node {named} is not live or has no intermediate CA"),
             }));
         };
         let request = v1::CreateJoinTokenRequest {

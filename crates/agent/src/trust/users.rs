@@ -39,7 +39,7 @@ pub(crate) async fn certify(
     }
     let lasting = match request.lasting {
         Some(lasting) => Duration::try_from(lasting)
-            .map_err(|_| Failure::invalid("lasting", "it is before its beginning"))?,
+            .map_err(|_| Failure::invalid("lasting", "must not be negative"))?,
         None => CERTIFICATE_VALIDITY,
     };
     let own = trust.confirm_caller(&caller).await?;
@@ -139,6 +139,6 @@ pub(crate) async fn fetch_admissions(
 impl TrustApi {
     async fn fleets_issuer(&self) -> Result<Issuer, Failure> {
         let issuer = self.issuing.issuers.arriving().await;
-        issuer.ok_or_else(|| Failure::NoIssuer("the fleet has no issuer".to_owned()))
+        issuer.ok_or_else(|| Failure::NoIssuer("the fleet has no intermediate CA".to_owned()))
     }
 }
