@@ -1,4 +1,4 @@
-//! The audit logs of all live nodes in one.
+//! The `ListAudit` handler, which merges the audit logs of all live nodes.
 
 use hafleet_api::call::Answer;
 use hafleet_api::v1;
@@ -7,10 +7,10 @@ use tonic::{Request, Response};
 
 use crate::audit::AuditLog;
 
-/// So many records are told where nobody says how many.
+/// The number of records returned if the request sets no limit.
 const USUAL_LIMIT: u32 = 100;
 
-/// The newest records, newest first by the nodes' clocks.
+/// Returns the most recent records, newest first according to each node's clock.
 pub(crate) async fn list(
     fleet: &Fleet,
     audit: &AuditLog,
@@ -25,8 +25,8 @@ pub(crate) async fn list(
     let mut records = audit.newest(count);
     let mut missing = Vec::new();
     if !request.this_node_only {
-        let ask = |node| Peer::audit(&fleet.cluster, node, limit);
-        missing = fleet.ask_others(ask, &mut records).await;
+        let fetch_records = |node| Peer::audit(&fleet.cluster, node, limit);
+        missing = fleet.ask_others(fetch_records, &mut records).await;
         let time = |record: &v1::AuditRecord| record.at.as_ref().map(|at| (at.seconds, at.nanos));
         records.sort_by_key(|record| std::cmp::Reverse(time(record)));
         records.truncate(count);

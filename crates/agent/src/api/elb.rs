@@ -1,4 +1,5 @@
-//! What programs written for Elastic Load Balancing ask, answered out of the fleet's spec ([`hafleet_gateways::elb`]).
+//! The agent's side of the ELB gateway ([`hafleet_gateways::elb`]). It serves Elastic Load Balancing API calls from the
+//! fleet's spec.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,42 +25,44 @@ use super::AdminApi;
 use crate::config::LimitsConfig;
 use crate::ports::Port;
 
-/// How long this node may take to have what the leader has written.
+/// The time to wait for the leader's write to be replicated to this node.
 const FOLLOWING: Duration = Duration::from_secs(5);
 
-/// How long EC2 may take to say how instances stand.
+/// The timeout for querying instance states from EC2.
 const EC2_TIMEOUT: Duration = Duration::from_secs(5);
-/// How many earlier specs are read to find an instance that was registered once. Those that do not name it cost little.
+/// The maximum number of earlier specs that are parsed to find a previously registered instance. Specs that do not
+/// mention the instance are cheap to skip and do not count.
 const EARLIER: usize = 100;
 
-/// Serves the listener until `stop`.
+/// Serves the ELB listener, if one is configured, until `stop` is cancelled.
 pub(crate) async fn serve(
-    listening: Option<(Settings, Port)>,
+    endpoint: Option<(Settings, Port)>,
     api: AdminApi,
     ec2: ConnectEc2,
     gate: Gate,
     limits: LimitsConfig,
     stop: CancellationToken,
 ) -> Result<(), String> {
-    let Some((config, port)) = listening else {
+    let Some((config, port)) = endpoint else {
         stop.cancelled().await;
         return Ok(());
     };
     let listener = port.listen().await;
     let tls = config.has_tls().then_some(&api.credentials);
-    let visitors = Visitors::listen(listener, tls.map(Arc::as_ref), limits.connections(), None);
-    let visitors = visitors.map_err(|error| with_causes(&error))?;
+    let incoming = Visitors::listen(listener, tls.map(Arc::as_ref), limits.connections(), None);
+    let incoming = incoming.map_err(|error| with_causes(&error))?;
     tracing::info!(address = %config.listen, tls = config.has_tls(), "listening for ELB API requests");
     let ec2 = ec2(Ec2Settings {
         lifecycle: false,
         ..Ec2Settings::default()
     });
-    let agent = Arc::new(AgentElb { api, ec2 });
+    let adapter = Arc::new(AgentElb { api, ec2 });
     let deadline = limits.requests().message_deadline;
-    hafleet_gateways::elb::serve(visitors, agent, gate, deadline, stop).await;
+    hafleet_gateways::elb::serve(incoming, adapter, gate, deadline, stop).await;
     Ok(())
 }
 
+/// Implements [`Elb`] with the administration API.
 struct AgentElb {
     api: AdminApi,
     ec2: Arc<dyn AskEc2>,
@@ -100,15 +103,15 @@ impl Elb for AgentElb {
     }
 
     async fn places(&self, balancers: &[LoadBalancer]) -> Places {
-        let places = &self.api.local.renderer.resolver;
+        let resolver = &self.api.local.renderer.resolver;
         let spec = self.api.fleet.specs.newest();
         let spec = spec.map(|loaded| loaded.spec.clone()).unwrap_or_default();
         let spec = Spec {
             load_balancers: balancers.to_vec(),
             ..spec
         };
-        places.look_up(&spec).await;
-        places.known()
+        resolver.look_up(&spec).await;
+        resolver.known()
     }
 
     async fn edit(
@@ -121,7 +124,7 @@ impl Elb for AgentElb {
             edits,
             expected_revision: base.map_or_else(String::new, |base| base.to_string()),
             comment,
-            // Its callers know no tests, and cannot mend them.
+            // ELB clients are unaware of routing tests and cannot fix them.
             without_tests: true,
             ..v1::EditSpecRequest::default()
         };
@@ -169,11 +172,11 @@ impl Elb for AgentElb {
     fn was_registered(&self, balancer: &str, instance: &str) -> bool {
         let cluster = &self.api.fleet.cluster;
         let kind = DocumentKind::Spec;
-        let had = |spec: &Spec| {
+        let has_instance = |spec: &Spec| {
             let mut balancers = spec.load_balancers.iter();
-            balancers.any(|one| {
-                let mut instances = one.instances.iter().chain(&one.except_instances);
-                one.name == balancer && instances.any(|id| id == instance)
+            balancers.any(|load_balancer| {
+                let mut instances = load_balancer.instances.iter().chain(&load_balancer.except_instances);
+                load_balancer.name == balancer && instances.any(|id| id == instance)
             })
         };
         occupy(|| {
@@ -183,13 +186,13 @@ impl Elb for AgentElb {
                 Some(document).filter(|document| document.body().contains(instance))
             });
             let mut specs = earlier.take(EARLIER);
-            specs.any(|document| load(document.body()).is_ok_and(|loaded| had(&loaded.spec)))
+            specs.any(|document| load(document.body()).is_ok_and(|loaded| has_instance(&loaded.spec)))
         })
     }
 
     async fn instance_states(&self, ids: &BTreeSet<String>) -> Option<BTreeMap<String, String>> {
-        let asked = tokio::time::timeout(EC2_TIMEOUT, self.ec2.states(None, ids)).await;
-        match asked {
+        let response = tokio::time::timeout(EC2_TIMEOUT, self.ec2.states(None, ids)).await;
+        match response {
             Ok(Ok(states)) => Some(states),
             Ok(Err(error)) => {
                 tracing::warn!(
@@ -214,27 +217,27 @@ impl Elb for AgentElb {
 }
 
 impl AgentElb {
-    /// Waits until this node has the certificates as they were `written`.
+    /// Waits until the certificate change in `response` has been replicated to this node.
     async fn settled(
         &self,
-        written: Result<tonic::Response<v1::WriteCertificateResponse>, tonic::Status>,
+        response: Result<tonic::Response<v1::WriteCertificateResponse>, tonic::Status>,
     ) -> Result<(), Failure> {
-        let written = written.map_err(|status| Failure::Answered(Box::new(status)))?;
-        let revision = written.into_inner().revision.unwrap_or_default().revision;
+        let response = response.map_err(|status| Failure::Answered(Box::new(status)))?;
+        let revision = response.into_inner().revision.unwrap_or_default().revision;
         if let Ok(revision) = revision.parse() {
             self.follow(DocumentKind::Secrets, revision).await;
         }
         Ok(())
     }
 
-    /// Waits until this node has `revision` of a document, so that whoever wrote it here reads it here.
+    /// Waits until this node has `revision` of a document, so that clients can read their own writes here.
     async fn follow(&self, kind: DocumentKind, revision: Revision) {
         let mut newest = self.api.fleet.cluster.document(kind);
-        let there = newest.wait_for(|document| {
+        let replicated = newest.wait_for(|document| {
             let document = document.as_ref();
             document.is_some_and(|document| document.revision() >= revision)
         });
-        // Where it does not come in time, the answer is right all the same.
-        let _ = tokio::time::timeout(FOLLOWING, there).await;
+        // The response is correct even if replication times out.
+        let _ = tokio::time::timeout(FOLLOWING, replicated).await;
     }
 }

@@ -1,4 +1,5 @@
-//! What callers of lb-agent ask, done for the fleet or for this node ([`hafleet_gateways::lb_agent`]).
+//! The agent's side of the lb-agent gateway ([`hafleet_gateways::lb_agent`]). It applies requests to the fleet or to
+//! this node only.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,86 +22,87 @@ use super::AdminApi;
 use crate::config::LimitsConfig;
 use crate::ports::Port;
 
-/// How often a configuration is laid over a spec that somebody else has just changed.
+/// The maximum number of attempts to write a configuration when the spec changes concurrently.
 const MAX_ATTEMPTS: u32 = 3;
-/// How long this node's HAProxy may take to be brought to a spec: two reloads with the pause between them.
+/// The time allowed for this node's HAProxy to apply a spec: two reloads and the delay between them.
 const APPLYING: Duration = Duration::from_secs(25);
 
-/// Does what callers of lb-agent ask.
+/// Implements [`LbAgent`] with the administration API.
 struct AgentLb {
     api: AdminApi,
     scope: Scope,
 }
 
-/// Serves the listener until `stop`.
+/// Serves the lb-agent listener, if one is configured, until `stop` is cancelled.
 pub(crate) async fn serve(
-    listening: Option<(Settings, Port)>,
+    endpoint: Option<(Settings, Port)>,
     api: AdminApi,
     gate: Gate,
     limits: LimitsConfig,
     stop: CancellationToken,
 ) -> Result<(), String> {
-    let Some((config, port)) = listening else {
+    let Some((config, port)) = endpoint else {
         stop.cancelled().await;
         return Ok(());
     };
     let listener = port.listen().await;
 
     let tls = config.tls.then_some(&api.credentials);
-    let visitors = Visitors::listen(
+    let incoming = Visitors::listen(
         listener,
         tls.map(Arc::as_ref),
         limits.connections(),
         which_user(config.keys(), &api),
     );
-    let visitors = visitors.map_err(|error| with_causes(&error))?;
+    let incoming = incoming.map_err(|error| with_causes(&error))?;
     tracing::info!(address = %config.listen, tls = config.tls, "listening for lb-agent requests");
-    let agent = AgentLb {
+    let adapter = AgentLb {
         api,
         scope: config.scope,
     };
     let deadline = limits.requests().message_deadline;
-    hafleet_gateways::lb_agent::serve(visitors, Arc::new(agent), gate, config, deadline, stop)
+    hafleet_gateways::lb_agent::serve(incoming, Arc::new(adapter), gate, config, deadline, stop)
         .await;
     Ok(())
 }
 
-/// Who calls, where callers are taken for being on this machine.
-fn which_user(keys: Keys, api: &AdminApi) -> Option<WhichUser> {
+/// Returns a function that identifies the local user behind a connection, or `None` if loopback callers are not
+/// trusted.
+fn which_user(auth: Keys, api: &AdminApi) -> Option<WhichUser> {
     let inspector = api.local.renderer.inspector.clone();
-    let users = keys.users;
-    let is_asked = keys.local != Local::Refused;
-    is_asked.then(|| {
+    let users = auth.users;
+    let trusts_loopback = auth.local != Local::Refused;
+    trusts_loopback.then(|| {
         Arc::new(move |stream: &TcpStream| inspector.local_user(stream, |uid| users.has(uid))) as _
     })
 }
 
 #[async_trait]
 impl LbAgent for AgentLb {
-    async fn configure(&self, sent: Sent) -> Result<Option<Revision>, Failure> {
+    async fn configure(&self, posted: Sent) -> Result<Option<Revision>, Failure> {
         let Sent {
             configuration,
             author,
             comment,
-        } = sent;
+        } = posted;
         match self.scope {
             Scope::Fleet => {
                 let revision = self.configure_fleet(&configuration, comment);
                 revision.await.map(Some)
             }
             Scope::ThisNode => {
-                let given = self.configure_node(&configuration, author, comment);
-                given.await.map(|()| None)
+                let result = self.configure_node(&configuration, author, comment);
+                result.await.map(|()| None)
             }
         }
     }
 
     async fn servers(&self, backend: &str, scope: Scope) -> Asked {
-        let wanted = hafleet_gateways::lb_agent::wanted([backend.to_owned()].into());
+        let request = hafleet_gateways::lb_agent::wanted([backend.to_owned()].into());
         if scope == Scope::Fleet {
-            return self.api.queries.ask(&wanted, Terms::default()).await;
+            return self.api.queries.ask(&request, Terms::default()).await;
         }
-        match self.api.queries.part(wanted).await {
+        match self.api.queries.part(request).await {
             Ok(part) => Asked {
                 parts: vec![part],
                 ..Asked::default()
@@ -125,13 +127,13 @@ impl AgentLb {
     ) -> Result<(), Failure> {
         let spec = spec::of_haproxy_cfg(configuration, &Spec::default());
         self.api.changes.check_local_config(&spec).await?;
-        let given = self
+        let result = self
             .api
             .local
             .local_config
             .give(LocalConfig::new(spec, author, comment))
             .await;
-        given.map_err(|error| match error {
+        result.map_err(|error| match error {
             LocalConfigError::Slow => Failure::TimedOut(error.to_string()),
             LocalConfigError::Keep { .. } | LocalConfigError::Refused(_) => {
                 Failure::Internal(error.to_string())
@@ -144,10 +146,10 @@ impl AgentLb {
         configuration: &str,
         comment: String,
     ) -> Result<Revision, Failure> {
-        if let Some(own) = self.api.local.local_config.newest() {
+        if let Some(local_config) = self.api.local.local_config.newest() {
             return Err(Failure::HasOwnConfiguration {
                 node: self.api.fleet.node.clone(),
-                own: own.words(),
+                own: local_config.words(),
             });
         }
         let mut attempts = 1;
@@ -173,8 +175,8 @@ impl AgentLb {
         self.applied(revision).await.map(|()| revision)
     }
 
-    /// Writes the fleet's spec: the configuration, with the names in DNS and the waves that the fleet has now. It goes to all nodes at
-    /// once, since its callers wait for that.
+    /// Writes `configuration` as the fleet's spec, keeping the current DNS records and rollout settings. The change
+    /// skips the staged rollout, because lb-agent clients wait for it to take effect.
     async fn write(
         &self,
         configuration: &str,
@@ -182,13 +184,13 @@ impl AgentLb {
     ) -> Result<v1::WriteSpecResponse, Failure> {
         let specs = &self.api.fleet.specs;
         let current = specs.document();
-        let before = match &current {
+        let previous = match &current {
             None => Spec::default(),
             Some(current) => {
-                let loaded = specs.read(current).map_err(|findings| {
+                let loaded = specs.read(current).map_err(|diagnostics| {
                     let revision = current.revision();
                     Failure::Internal(format!(
-                        "the names in DNS of the fleet's spec {revision} are to stay, and it cannot be read here: {findings}"
+                        "the names in DNS of the fleet's spec {revision} are to stay, and it cannot be read here: {diagnostics}"
                     ))
                 })?;
                 loaded.spec.clone()
@@ -196,11 +198,11 @@ impl AgentLb {
         };
         let expected = current.map(|current| current.revision().to_string());
         let request = v1::ApplySpecRequest {
-            spec: spec::of_haproxy_cfg(configuration, &before),
+            spec: spec::of_haproxy_cfg(configuration, &previous),
             expected_revision: expected.unwrap_or_default(),
             comment: comment.to_owned(),
             now: true,
-            // Its callers know no tests, and cannot mend them.
+            // lb-agent clients are unaware of routing tests and cannot fix them.
             without_tests: true,
             ..v1::ApplySpecRequest::default()
         };
@@ -209,25 +211,25 @@ impl AgentLb {
         Ok(written.into_inner())
     }
 
-    /// Waits until this node's HAProxy runs `revision`, or a later one.
+    /// Waits until this node's HAProxy runs `revision` or a later one.
     async fn applied(&self, revision: Revision) -> Result<(), Failure> {
         let mut view = self.api.fleet.cluster.view();
-        let stands = |view: &View| {
+        let apply_outcome = |view: &View| {
             let apply = view.own().map(|own| own.report.apply.clone())?;
             match apply {
                 apply if apply.running().is_some_and(|running| running >= revision) => Some(Ok(())),
                 ApplyState::Failed {
-                    revision: of,
+                    revision: failed_revision,
                     error,
                     ..
-                } if of >= revision => Some(Err(error)),
+                } if failed_revision >= revision => Some(Err(error)),
                 _ => None,
             }
         };
-        let told = view.wait_for(|view| stands(view).is_some());
-        let told = timeout(APPLYING, told).await;
-        let told = told.ok().and_then(Result::ok);
-        match told.as_deref().and_then(|view| stands(view)) {
+        let final_view = view.wait_for(|view| apply_outcome(view).is_some());
+        let final_view = timeout(APPLYING, final_view).await;
+        let final_view = final_view.ok().and_then(Result::ok);
+        match final_view.as_deref().and_then(|view| apply_outcome(view)) {
             Some(Ok(())) => Ok(()),
             Some(Err(error)) => Err(Failure::Internal(format!(
                 "{revision} is the fleet's spec now, and HAProxy of {} could not be brought to it: {error}",

@@ -1,7 +1,7 @@
 //! The agent's APIs.
 //!
-//! The table below routes each RPC of the administration API to its handler, which lives with its feature. A call that the leader or
-//! another node must answer arrives only on that node ([`hafleet_api::relay`]).
+//! The table below routes each RPC of the administration API to its handler, which is defined with its feature. A call
+//! that the leader or a specific node must handle reaches the table only on that node ([`hafleet_api::relay`]).
 //!
 //! - [`query`]: queries across all load balancers.
 //! - [`lb_agent`] and [`elb`]: the agent's side of the two gateways.

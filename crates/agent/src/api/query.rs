@@ -1,5 +1,5 @@
-//! Questions over all load balancers: this node's own part of an answer, and the answers that it puts together out of
-//! everybody's parts.
+//! Fleet-wide queries. Each node computes its own *part* of a result, and the node that received the query gathers and
+//! combines the parts.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,10 +31,10 @@ use crate::health::status::{StatusSource, facts_of};
 use crate::health::traffic::SharedMonitor;
 use crate::trust::security::Guarded;
 
-/// A page without rows.
+/// An HAProxy statistics page without rows.
 const NO_ROWS: &str = "# pxname,svname,type\n";
 
-/// Answers questions with what this agent knows and what its peers tell.
+/// Evaluates checks and expressions over the parts from this node and its peers.
 #[derive(Clone)]
 pub(crate) struct QueryApi {
     pub(crate) fleet: Fleet,
@@ -43,20 +43,20 @@ pub(crate) struct QueryApi {
     pub(crate) monitor: SharedMonitor,
     pub(crate) credentials: Arc<Credentials>,
     pub(crate) guarded: Guarded,
-    /// Where expressions are evaluated.
+    /// Limits the number of expressions that are evaluated concurrently.
     pub(crate) turns: Permits,
 }
 
 #[async_trait]
 impl Questions for QueryApi {
-    async fn check(&self, check: Check, terms: Terms, caller: &Caller) -> Answer {
-        let asked = match check {
-            // What everybody has applied is in the view, and need not be asked for.
+    async fn check(&self, check: Check, options: Terms, caller: &Caller) -> Answer {
+        let gathered = match check {
+            // Gossip already carries each node's applied revisions, so no peer is queried.
             Check::Converged(_) => self.as_seen(),
             Check::Health(_) => self.judged(caller),
-            _ => self.ask(&check.wanted(Timestamp::now()), terms).await,
+            _ => self.ask(&check.wanted(Timestamp::now()), options).await,
         };
-        check.answer(&asked, terms.allow_missing)
+        check.answer(&gathered, options.allow_missing)
     }
 
     #[expect(
@@ -66,23 +66,23 @@ impl Questions for QueryApi {
     async fn evaluate(
         &self,
         expression: Expression,
-        terms: Terms,
+        options: Terms,
         caller: &Identity,
     ) -> Result<Evaluation, Failure> {
-        let asked = self.ask(&expression.wanted(), terms).await;
-        let turn = self.turns.take(caller).await?;
+        let gathered = self.ask(&expression.wanted(), options).await;
+        let permit = self.turns.take(caller).await?;
         let evaluated = tokio::task::spawn_blocking(move || {
-            // Whoever asked may be gone, and it takes what it takes.
-            let _turn = turn;
-            expression.answer(&asked, terms.allow_missing)
+            // Hold the permit until the evaluation finishes, even if the caller disconnects.
+            let _permit = permit;
+            expression.answer(&gathered, options.allow_missing)
         });
         evaluated
             .await
             .map_err(|error| Failure::Internal(error.to_string()))
     }
 
-    async fn part(&self, wanted: Wanted) -> Result<Part, Failure> {
-        self.own_part(&wanted).await.map_err(Failure::Internal)
+    async fn part(&self, request: Wanted) -> Result<Part, Failure> {
+        self.own_part(&request).await.map_err(Failure::Internal)
     }
 }
 
@@ -91,13 +91,13 @@ impl NodeStatistics for QueryApi {
     async fn query(
         &self,
         node: &NodeId,
-        wanted: &Wanted,
+        request: &Wanted,
         timeout: Duration,
     ) -> Result<Part, NoPart> {
         let view = self.fleet.view();
         let member = view.member(node);
         let member = member.ok_or_else(|| NoPart::silent("the node is no longer a member".to_owned()))?;
-        self.part_of(member, wanted, timeout).await
+        self.part_of(member, request, timeout).await
     }
 
     fn baseline(&self) -> Baseline {
@@ -106,22 +106,22 @@ impl NodeStatistics for QueryApi {
 }
 
 impl QueryApi {
-    /// Asks all known nodes for their part, this one included, all at once.
-    pub(crate) async fn ask(&self, wanted: &Wanted, terms: Terms) -> Asked {
+    /// Requests a part from every known node concurrently, including this node.
+    pub(crate) async fn ask(&self, request: &Wanted, options: Terms) -> Asked {
         let view = self.fleet.view();
-        let known = || known(&view, wanted.problems);
-        let parts = known().map(|member| self.part_of(member, wanted, terms.node_timeout));
-        let mut asked = beginning(&view);
-        for (member, part) in known().zip(join_all(parts).await) {
+        let members = || known(&view, request.problems);
+        let parts = members().map(|member| self.part_of(member, request, options.node_timeout));
+        let mut gathered = beginning(&view);
+        for (member, part) in members().zip(join_all(parts).await) {
             match part {
-                Ok(part) => asked.parts.push(part),
-                Err(none) => asked.missing.push(missing(&member.report.id, none.words)),
+                Ok(part) => gathered.parts.push(part),
+                Err(error) => gathered.missing.push(missing(&member.report.id, error.words)),
             }
         }
-        asked.no_older_than(terms.max_age)
+        gathered.no_older_than(options.max_age)
     }
 
-    /// What this node judges of all that it has heard, as its own part.
+    /// Returns this node's assessment of the fleet's health as a single part.
     fn judged(&self, caller: &Caller) -> Asked {
         let caller = facts_of(caller);
         let part = Part {
@@ -134,61 +134,61 @@ impl QueryApi {
         }
     }
 
-    /// Everybody's facts as gossip tells them, without asking anyone.
+    /// Builds every node's part from gossip, without sending requests.
     fn as_seen(&self) -> Asked {
         let view = self.fleet.view();
-        let mut asked = beginning(&view);
+        let mut gathered = beginning(&view);
         for member in known(&view, false) {
             match &member.liveness {
                 Liveness::Dead { reason } => {
-                    asked.missing.push(missing(&member.report.id, dead(reason)));
+                    gathered.missing.push(missing(&member.report.id, dead(reason)));
                 }
-                Liveness::Live | Liveness::Suspect { .. } => asked.parts.push(Part {
+                Liveness::Live | Liveness::Suspect { .. } => gathered.parts.push(Part {
                     message: facts(&view, member),
                     ..Part::default()
                 }),
             }
         }
-        asked
+        gathered
     }
 
     async fn part_of(
         &self,
         member: &Member,
-        wanted: &Wanted,
+        request: &Wanted,
         timeout: Duration,
     ) -> Result<Part, NoPart> {
         if let Liveness::Dead { reason } = &member.liveness {
             return Err(NoPart::silent(dead(reason)));
         }
-        let began = Instant::now();
+        let started = Instant::now();
         let id = &member.report.id;
         let part = async {
             if member.is_self {
-                return self.own_part(wanted).await.map_err(NoPart::answered);
+                return self.own_part(request).await.map_err(NoPart::answered);
             }
-            let forward = Peer::to(&self.fleet.cluster, id);
-            let forward = forward.map_err(|error| NoPart::silent(error.to_string()))?;
-            let part = forward.part(wanted, timeout).await?;
+            let peer = Peer::to(&self.fleet.cluster, id);
+            let peer = peer.map_err(|error| NoPart::silent(error.to_string()))?;
+            let part = peer.part(request, timeout).await?;
             if part.message.node_id != id.to_string() {
-                let words = format!("node {} responded instead", part.message.node_id);
-                return Err(NoPart::silent(words));
+                let reason = format!("node {} responded instead", part.message.node_id);
+                return Err(NoPart::silent(reason));
             }
             Ok(part)
         };
         let part = tokio::time::timeout(timeout, part).await;
         part.map_err(|_| {
-            let waited = began.elapsed().as_millis();
-            NoPart::silent(format!("timed out after {waited} ms"))
+            let elapsed_ms = started.elapsed().as_millis();
+            NoPart::silent(format!("timed out after {elapsed_ms} ms"))
         })?
     }
 
-    /// What this node contributes, or why it cannot.
-    async fn own_part(&self, wanted: &Wanted) -> Result<Part, String> {
+    /// Computes this node's part, or returns the reason why it is unavailable.
+    async fn own_part(&self, request: &Wanted) -> Result<Part, String> {
         let view = self.fleet.view();
         let own = view.own().ok_or("this node is still starting")?;
-        let seen = self.local.last_seen.borrow().clone();
-        let figures = match wanted.figures {
+        let observed = self.local.last_seen.borrow().clone();
+        let figures = match request.figures {
             true => {
                 let figures = self.local.figures().await;
                 let figures = figures.map_err(|error| with_causes(&error))?;
@@ -200,12 +200,12 @@ impl QueryApi {
             false => None,
         };
         let old_connections = || {
-            let old = seen.old_processes.iter();
+            let old = observed.old_processes.iter();
             old.map(|old| u64::from(old.connections)).sum()
         };
         let baseline =
-            (wanted.baseline).then(|| occupy(|| self.monitor.lock().baseline().to_json()));
-        let facts = v1::NodePart {
+            (request.baseline).then(|| occupy(|| self.monitor.lock().baseline().to_json()));
+        let message = v1::NodePart {
             baseline: baseline.unwrap_or_default(),
             drained: self
                 .fleet
@@ -213,88 +213,89 @@ impl QueryApi {
                 .holding()
                 .nodes
                 .contains_key(&own.report.id),
-            old_processes: u32::try_from(seen.old_processes.len()).unwrap_or(u32::MAX),
+            old_processes: u32::try_from(observed.old_processes.len()).unwrap_or(u32::MAX),
             old_connections: figures
                 .as_ref()
                 .map_or_else(old_connections, NodeFigures::old_connections),
             ..facts(&view, own)
         };
-        // The figures are known already.
-        let others = Wanted {
+        // The traffic counters were already read above.
+        let stats_request = Wanted {
             figures: false,
-            ..wanted.clone()
+            ..request.clone()
         };
-        let (statistics, info) = self.statistics(&others).await?;
-        let certificates = match wanted.certificates_until {
+        let (statistics, info) = self.statistics(&stats_request).await?;
+        let certificates = match request.certificates_until {
             Some(_) => self.certificate_ends(&own.report.id).await?,
             None => Vec::new(),
         };
-        Ok(wanted.part(&Reading {
-            facts,
+        Ok(request.part(&Reading {
+            facts: message,
             statistics,
             info,
             certificates,
-            problems: (wanted.problems).then(|| self.problems()),
+            problems: (request.problems).then(|| self.problems()),
             figures: figures.map(|figures| figures.all),
             age: Duration::ZERO,
         }))
     }
 
-    async fn statistics(&self, wanted: &Wanted) -> Result<(Statistics, ProcessInfo), String> {
-        let mask = wanted
+    async fn statistics(&self, request: &Wanted) -> Result<(Statistics, ProcessInfo), String> {
+        let mask = request
             .kinds()
             .into_iter()
             .map(hafleet_query::RowKind::mask)
             .sum();
-        let needs_info = wanted.needs_info();
-        let garbled = |error| format!("cannot parse HAProxy's statistics: {error}");
+        let needs_info = request.needs_info();
+        let parse_error = |error| format!("cannot parse HAProxy's statistics: {error}");
         if mask == 0 && !needs_info {
-            let page = Statistics::parse(NO_ROWS).map_err(garbled)?;
+            let page = Statistics::parse(NO_ROWS).map_err(parse_error)?;
             return Ok((page, ProcessInfo::default()));
         }
-        let words = self.local.renderer.inspector.words(mask, needs_info).await;
-        let words = words.map_err(|error| with_causes(&error))?;
-        let words = words.ok_or("HAProxy is not running")?;
-        let page = if mask == 0 { NO_ROWS } else { &words.stat };
-        let page = Statistics::parse(page).map_err(garbled)?;
-        Ok((page, ProcessInfo::parse(&words.info)))
+        let output = self.local.renderer.inspector.words(mask, needs_info).await;
+        let output = output.map_err(|error| with_causes(&error))?;
+        let output = output.ok_or("HAProxy is not running")?;
+        let page = if mask == 0 { NO_ROWS } else { &output.stat };
+        let page = Statistics::parse(page).map_err(parse_error)?;
+        Ok((page, ProcessInfo::parse(&output.info)))
     }
 
-    /// What this node lacks of what keeps a fleet safe.
     fn problems(&self) -> Vec<Problem> {
-        let revoked = self.credentials.revocations();
-        let (cluster, documents) = (&self.fleet.cluster, &self.local.renderer);
-        occupy(|| self.guarded.problems(cluster, documents, &revoked))
+        let revocations = self.credentials.revocations();
+        let (cluster, renderer) = (&self.fleet.cluster, &self.local.renderer);
+        occupy(|| self.guarded.problems(cluster, renderer, &revocations))
     }
 
-    /// The certificates that this node's HAProxy shows, and the agent's.
+    /// Returns the validity periods of the certificates that this node's HAProxy serves, and of the agent's
+    /// certificate.
     async fn certificate_ends(&self, id: &NodeId) -> Result<Vec<v1::CertificateEnd>, String> {
-        let moment = |at: Timestamp| timestamp(at.as_millisecond());
+        let to_proto = |at: Timestamp| timestamp(at.as_millisecond());
         let served = served(&self.local.renderer).await?.into_iter();
         let served = served.map(|certificate| v1::CertificateEnd {
-            not_after: certificate.not_after.map(moment),
-            not_before: certificate.not_before.map(moment),
+            not_after: certificate.not_after.map(to_proto),
+            not_before: certificate.not_before.map(to_proto),
             name: certificate.name,
         });
-        let mut ends: Vec<_> = served.collect();
+        let mut expiries: Vec<_> = served.collect();
         let own = self.credentials.facts();
-        // It renews itself for as long as the issuer lasts. Only where that has failed its own end counts.
-        let is_renewed = Timestamp::now() < own.renewable_from();
-        let issuer = self.status.issuer().filter(|_| is_renewed);
-        let (begin, end) = issuer.map_or((own.not_before, own.not_after), |issuer| {
-            (issuer.not_before, issuer.not_after)
+        // The node renews its certificate until the intermediate CA expires, so report the CA's validity. The
+        // certificate's own expiry matters only if renewal is overdue.
+        let is_renewal_on_schedule = Timestamp::now() < own.renewable_from();
+        let ca = self.status.issuer().filter(|_| is_renewal_on_schedule);
+        let (not_before, not_after) = ca.map_or((own.not_before, own.not_after), |ca| {
+            (ca.not_before, ca.not_after)
         });
-        ends.push(v1::CertificateEnd {
+        expiries.push(v1::CertificateEnd {
             name: format!("of node {id}"),
-            not_after: Some(moment(end)),
-            not_before: Some(moment(begin)),
+            not_after: Some(to_proto(not_after)),
+            not_before: Some(to_proto(not_before)),
         });
-        Ok(ends)
+        Ok(expiries)
     }
 }
 
-/// All load balancers but those that are gone and that the fleet has removed. Witnesses balance nothing, and are among them
-/// only where every agent is asked for.
+/// Returns the members to query, excluding dead nodes that the fleet has removed. Witnesses run no HAProxy, so they are
+/// included only with `with_witnesses`.
 fn known(view: &View, with_witnesses: bool) -> impl Iterator<Item = &Member> {
     let members = view.members.iter();
     let members = members.filter(move |member| with_witnesses || !member.report.is_witness);
@@ -312,12 +313,13 @@ fn missing(node: &NodeId, reason: String) -> Missing {
     }
 }
 
-/// Nobody has answered yet; what the newest revisions are, and which nodes are only known by their address.
+/// Returns a result without parts. It contains the newest revisions, and lists the seeds that were never contacted as
+/// missing.
 fn beginning(view: &View) -> Asked {
     let newest = |kind| {
         let live = view.live();
         let held = live.filter_map(|member| member.report.held.get(&kind));
-        let newest = held.map(|stamp| stamp.revision).max();
+        let newest = held.map(|revision_id| revision_id.revision).max();
         newest
             .map(|revision| revision.to_string())
             .unwrap_or_default()
@@ -335,7 +337,7 @@ fn beginning(view: &View) -> Asked {
     }
 }
 
-/// What a member says of itself.
+/// Builds a member's part from its gossiped report.
 fn facts(view: &View, member: &Member) -> v1::NodePart {
     let report = &member.report;
     let text = |revision: Option<hafleet_model::Revision>| {
@@ -345,8 +347,8 @@ fn facts(view: &View, member: &Member) -> v1::NodePart {
     };
     let held = report.held.get(&DocumentKind::Spec);
     let apply_error = match (&report.own_configuration, &report.apply) {
-        (Some(own), _) if report.tries.is_some() => own.error.clone().unwrap_or_default(),
-        (Some(own), _) => format!("it runs a configuration of its own, set by {}", own.author),
+        (Some(local_config), _) if report.tries.is_some() => local_config.error.clone().unwrap_or_default(),
+        (Some(local_config), _) => format!("it runs a configuration of its own, set by {}", local_config.author),
         (
             None,
             ApplyState::Failed {
@@ -362,7 +364,7 @@ fn facts(view: &View, member: &Member) -> v1::NodePart {
         zone: report.zone.clone().unwrap_or_default(),
         address: report.data_address.to_string(),
         agent_version: report.version.clone(),
-        held_revision: text(held.map(|stamp| stamp.revision)),
+        held_revision: text(held.map(|revision_id| revision_id.revision)),
         applied_revision: text(report.apply.running()),
         apply_error,
         applied_endpoints: text(report.endpoints.applied),

@@ -1,4 +1,4 @@
-//! How long a revision took, put together of what each node did for it.
+//! The `GetTrace` handler, which combines each node's timings for a revision into one trace.
 
 use hafleet_api::call::{Answer, optional};
 use hafleet_api::v1;
@@ -17,8 +17,8 @@ pub(crate) async fn get(
     let mut parts = traces.of(header);
     let mut missing = Vec::new();
     if !request.this_node_only {
-        let ask = |node| Peer::trace(&fleet.cluster, node, &revision);
-        missing = fleet.ask_others(ask, &mut parts).await;
+        let fetch_parts = |node| Peer::trace(&fleet.cluster, node, &revision);
+        missing = fleet.ask_others(fetch_parts, &mut parts).await;
         parts.sort_by_key(|part| part.steps.first().map(begun));
     }
     Ok(Response::new(v1::GetTraceResponse {

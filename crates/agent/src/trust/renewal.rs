@@ -1,11 +1,12 @@
-//! This agent's own certificate, key and authorities: read again whenever their files change, so that a renewed
-//! certificate is in use without a restart.
+//! Reloads and renews this node's certificate without a restart.
 //!
-//! Files that are wrong change nothing: what was in use before stays in use, and status says what is wrong with them. That
-//! is also what is seen for a moment while the files are replaced one after the other.
+//! The certificate, key and root CAs are reloaded whenever their files change. If the files are invalid, the previous
+//! credentials stay in use and status reports the error. That also happens briefly while the files are replaced one by
+//! one.
 //!
-//! In its last third, or when another than the fleet's issuer has made it, the node renews it alone, by that issuer. In a fleet
-//! without one it asks the nodes that have issuers of their own, where such an issuer has made it.
+//! The node renews its own certificate with the fleet's intermediate CA, either in the last third of the certificate's
+//! lifetime or when another CA issued it. In a fleet without that CA, a certificate from a per-node intermediate CA is
+//! renewed by a node that has such a CA.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -31,22 +32,24 @@ use super::issuer::{self, Issuers};
 use super::node_certificate;
 use crate::config::Config;
 
-/// Where the kernel reports no changes, the files are still read at this interval.
+/// The files are also polled at this interval, in case the kernel reports no changes.
 pub(crate) const PACE: Pace = Pace::every_ms(60_000).backoff_ms(1_000, 60_000);
 
-/// Between two warnings that the certificate ends soon.
+/// The minimum interval between warnings that the certificate expires soon.
 const WARNING_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
-/// Between two renewals: what an issuer makes may end soon too, because its own end is near.
+/// The minimum interval between renewals. If the CA is about to expire, a renewed certificate may immediately be due
+/// again.
 const RENEWAL_INTERVAL: SignedDuration = SignedDuration::from_secs(60);
 
-/// For how long a node that was removed as one that does not return may come back by itself: it was a mistake then.
+/// The period during which a permanently removed node may still rejoin automatically, in case the removal was a
+/// mistake.
 const RETURN_MS: i64 = 30 * 24 * 3_600_000;
 
-/// How soon it is tried again to have an issuer stored while nobody leads.
+/// The delay before retrying to store a pending CA while there is no leader.
 const NO_LEADER_PAUSE: Duration = Duration::from_secs(1);
 
-/// Keeps credentials as their files are.
+/// The control loop that keeps the credentials in sync with their files and renews the certificate.
 pub(crate) struct RenewalLoop {
     config: Arc<Config>,
     credentials: Arc<Credentials>,
@@ -55,26 +58,26 @@ pub(crate) struct RenewalLoop {
     writer: CertificateWriter,
     secrets: watch::Receiver<Option<Arc<Document>>>,
     watches: Vec<DirectoryWatch>,
-    /// What the files were when they were last found good.
+    /// The digests of the files that were last loaded successfully.
     in_use: Option<[Digest; 3]>,
     warned: Option<Instant>,
-    /// When it was last renewed, and by which of the fleet's issuers.
+    /// The time of the last renewal, and the serial number of the fleet's intermediate CA that performed it.
     renewed: Option<(Timestamp, Option<Serial>)>,
 }
 
 impl RenewalLoop {
-    /// For the credentials of `issuers`, which were just read from their files.
-    pub(crate) fn new(issuers: Issuers, writer: CertificateWriter) -> Self {
+    /// Creates the loop for the credentials in `ca_provider`, which have just been loaded from their files.
+    pub(crate) fn new(ca_provider: Issuers, writer: CertificateWriter) -> Self {
         let Issuers {
             config,
             credentials,
             ..
-        } = issuers.clone();
-        let own = node_certificate::renewed_files(&config);
+        } = ca_provider.clone();
+        let renewed_files = node_certificate::renewed_files(&config);
         let files = &config.tls;
         let mut directories: Vec<&Path> = Vec::new();
         let mut watches = Vec::new();
-        for file in [&files.ca, &files.certificate, &files.key, &own.certificate] {
+        for file in [&files.ca, &files.certificate, &files.key, &renewed_files.certificate] {
             let directory = file.parent().unwrap_or(file);
             if !directories.contains(&directory) {
                 directories.push(directory);
@@ -86,7 +89,7 @@ impl RenewalLoop {
             in_use: None,
             config,
             credentials,
-            issuers,
+            issuers: ca_provider,
             secrets: cluster.document(DocumentKind::Secrets),
             cluster,
             writer,
@@ -96,27 +99,27 @@ impl RenewalLoop {
         }
     }
 
-    /// Takes the files if they are others than those in use.
+    /// Reloads the credentials if their files have changed.
     fn take(&mut self) -> Result<(), String> {
         let files = node_certificate::files(&self.config);
         let digests = digests(&files).map_err(|error| error.to_string())?;
         if self.in_use == Some(digests) {
             return Ok(());
         }
-        let before = self.credentials.facts();
+        let previous = self.credentials.facts();
         match node_certificate::load(&self.config) {
-            Ok(renewed) => {
-                let renewing = self.credentials.replace(&renewed);
-                renewing.map_err(|error| error.to_string())?;
+            Ok(loaded) => {
+                let result = self.credentials.replace(&loaded);
+                result.map_err(|error| error.to_string())?;
             }
             Err(error) => return Err(with_causes(&error)),
         }
         self.in_use = Some(digests);
-        let after = self.credentials.facts();
-        if after.serial != before.serial {
+        let current = self.credentials.facts();
+        if current.serial != previous.serial {
             tracing::info!(
-                serial = %after.serial,
-                until = %after.not_after,
+                serial = %current.serial,
+                until = %current.not_after,
                 "reloaded this node's certificate; new connections use it"
             );
         }
@@ -124,18 +127,18 @@ impl RenewalLoop {
     }
 
     fn state(&self, error: Option<&str>) -> CertificateState {
-        let facts = self.credentials.facts();
+        let details = self.credentials.facts();
         let revoked = self
             .credentials
             .revocations()
-            .is_revoked(&facts.revocable());
+            .is_revoked(&details.revocable());
         let revoked = revoked.then_some(
             "it has been revoked; run `hafleet init --join HOST` on that node with a join token to obtain a new one",
         );
         CertificateState {
-            serial: facts.serial.to_string(),
-            not_before_ms: facts.not_before.as_millisecond(),
-            not_after_ms: facts.not_after.as_millisecond(),
+            serial: details.serial.to_string(),
+            not_before_ms: details.not_before.as_millisecond(),
+            not_after_ms: details.not_after.as_millisecond(),
             error: revoked.or(error).map(str::to_owned),
         }
     }
@@ -158,13 +161,15 @@ impl RenewalLoop {
         }
     }
 
-    /// Has the leader store the issuer that lies beside this node's certificate, if one does and `issuer`, which the fleet goes
-    /// by, is no other. Its key is there no longer than that. Whether it was tried.
-    async fn bring_issuer(&self, issuer: Option<&Issuer>) -> Result<bool, String> {
-        let Some(waiting) = issuer::waiting(&self.config) else {
+    /// Sends the pending intermediate CA, if any, to the leader for storage. Once `current_ca` is in the fleet's
+    /// secrets, deletes the pending files instead, so that the key does not stay on disk.
+    ///
+    /// Returns `false` if the attempt must be repeated because there is no leader.
+    async fn bring_issuer(&self, current_ca: Option<&Issuer>) -> Result<bool, String> {
+        let Some(pending) = issuer::waiting(&self.config) else {
             return Ok(true);
         };
-        if issuer.is_some_and(|issuer| self.issuers.is_stored(issuer)) {
+        if current_ca.is_some_and(|ca| self.issuers.is_stored(ca)) {
             let removed = issuer::files(&self.config).map(|path| file::remove(&path));
             let removed: Result<Vec<()>, _> = removed.into_iter().collect();
             return removed.map(|_| true).map_err(|error| error.to_string());
@@ -178,23 +183,23 @@ impl RenewalLoop {
             let intent = Intent::new(author, String::new(), false);
             let put = self
                 .writer
-                .put_issuer(&waiting, &self.credentials, false, &intent);
+                .put_issuer(&pending, &self.credentials, false, &intent);
             return put.await.map(|_| true).map_err(|error| error.to_string());
         }
         let peer = Peer::to(&self.cluster, &leader).map_err(|error| error.to_string())?;
-        peer.put_issuer(&waiting).await.map(|()| true)
+        peer.put_issuer(&pending).await.map(|()| true)
     }
 
-    /// Refuses nodes that somebody or EC2 has removed long ago, and that come back with what they had then.
+    /// Rejects the old certificates of nodes that an operator or EC2 removed more than [`REJOIN_GRACE_PERIOD_MS`] ago.
     fn shut_out(&self) {
         let overrides = self.writer.fleet.overrides.newest();
-        let latest = now_ms().saturating_sub(RETURN_MS);
+        let cutoff_ms = now_ms().saturating_sub(RETURN_MS);
         let removed = overrides.value.removed.iter().filter(|(_, removal)| {
             let is_final = matches!(
                 removal.reason,
                 RemovalReason::Forgotten | RemovalReason::Terminated
             );
-            is_final && removal.provenance.since_ms < latest
+            is_final && removal.provenance.since_ms < cutoff_ms
         });
         let removed = removed.filter_map(|(node, removal)| {
             let since = Timestamp::from_millisecond(removal.provenance.since_ms);
@@ -203,47 +208,47 @@ impl RenewalLoop {
         self.credentials.shut_out(removed.collect());
     }
 
-    /// Renews the certificate if it is time to: by the fleet's `issuer`, or else by that of another node.
-    async fn renew(&mut self, issuer: Option<&Issuer>) -> Result<(), String> {
-        let facts = self.credentials.facts();
+    /// Renews the certificate if it is due, with the fleet's CA if there is one and otherwise through another node.
+    async fn renew(&mut self, ca: Option<&Issuer>) -> Result<(), String> {
+        let details = self.credentials.facts();
         let now = Timestamp::now();
-        let is_last_third = now >= facts.renewable_from() || now < facts.not_before;
-        let by = issuer.map(|issuer| issuer.facts().serial.clone());
-        // By the wall clock: one that has jumped is a reason to look again.
-        if let Some((at, last)) = &self.renewed
-            && now.duration_since(*at).abs() < RENEWAL_INTERVAL
-            && *last == by
+        let is_last_third = now >= details.renewable_from() || now < details.not_before;
+        let ca_serial = ca.map(|ca| ca.facts().serial.clone());
+        // Use the wall clock, because a clock jump is a reason to check again.
+        if let Some((renewed_at, last_ca_serial)) = &self.renewed
+            && now.duration_since(*renewed_at).abs() < RENEWAL_INTERVAL
+            && *last_ca_serial == ca_serial
         {
             return Ok(());
         }
-        match issuer {
-            Some(issuer) if is_last_third || !self.credentials.is_by(issuer) => {
-                issuer::certify_own(&self.config, issuer, &facts)?;
+        match ca {
+            Some(ca) if is_last_third || !self.credentials.is_by(ca) => {
+                issuer::certify_own(&self.config, ca, &details)?;
             }
             None if is_last_third && self.credentials.is_by_issuer() => self.ask_issuers().await?,
             _ => return Ok(()),
         }
-        self.renewed = Some((now, by));
+        self.renewed = Some((now, ca_serial));
         self.take()
     }
 
-    /// Has a node with an issuer of its own certify a new key, and puts both in place of the files.
+    /// Requests a certificate for a new key from a node with a per-node CA, and replaces the certificate and key files.
     async fn ask_issuers(&self) -> Result<(), String> {
         let view = self.cluster.view();
-        let issuers: Vec<NodeId> = {
+        let candidates: Vec<NodeId> = {
             let view = view.borrow();
             let live = view.live();
-            let issuers = live.filter(|member| member.report.join_address.is_some());
-            issuers.map(|member| member.report.id.clone()).collect()
+            let candidates = live.filter(|member| member.report.join_address.is_some());
+            candidates.map(|member| member.report.id.clone()).collect()
         };
         let mut failure = "no live node has an intermediate CA".to_owned();
-        for node in issuers {
+        for node in candidates {
             let key = KeyRequest::make().map_err(|error| error.to_string())?;
-            let asked = match Peer::to(&self.cluster, &node) {
-                Ok(forward) => forward.renew(key.request().to_vec()).await,
+            let response = match Peer::to(&self.cluster, &node) {
+                Ok(peer) => peer.renew(key.request().to_vec()).await,
                 Err(error) => Err(error.to_string()),
             };
-            match asked {
+            match response {
                 Ok(certificate) => {
                     let issued = key.certified(certificate);
                     let replaced = issued.replace(&node_certificate::files(&self.config));
@@ -276,22 +281,22 @@ impl Reconcile for RenewalLoop {
         }
         self.secrets.borrow_and_update();
         self.shut_out();
-        let mut taken = self.take();
-        let issuer = self.issuers.newest().map(Arc::new);
-        if let Some(issuer) = &issuer {
-            self.credentials.know_issuer(Arc::clone(issuer));
+        let mut result = self.take();
+        let ca = self.issuers.newest().map(Arc::new);
+        if let Some(ca) = &ca {
+            self.credentials.know_issuer(Arc::clone(ca));
         }
-        if let Err(error) = self.renew(issuer.as_deref()).await {
-            taken = taken.and(Err(format!("renewal failed: {error}")));
+        if let Err(error) = self.renew(ca.as_deref()).await {
+            result = result.and(Err(format!("renewal failed: {error}")));
         }
-        let state = self.state(taken.as_ref().err().map(String::as_str));
+        let state = self.state(result.as_ref().err().map(String::as_str));
         self.warn(&state);
         self.cluster.report(|report| {
             if report.certificate.as_ref() != Some(&state) {
                 report.certificate = Some(state.clone());
             }
         });
-        match (taken, self.bring_issuer(issuer.as_deref()).await) {
+        match (result, self.bring_issuer(ca.as_deref()).await) {
             (Err(error), _) => {
                 Outcome::Failed(format!("{error}; keeping the previous certificate"))
             }

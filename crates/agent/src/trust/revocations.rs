@@ -1,8 +1,7 @@
-//! Lists of revoked certificates: taken from whoever publishes one, kept across restarts, and fetched from any node that
-//! has a newer one.
+//! Stores certificate revocation lists (CRLs) across restarts, and fetches newer ones from peers.
 //!
-//! There is no leader in this. A list proves itself by its authority's signature, and lists add up, so every node takes them
-//! from every other, whoever is cut off from whom.
+//! No leader is involved. A CRL is authenticated by its CA's signature and CRLs are cumulative, so any node can accept
+//! them from any other, even during a network partition.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -19,36 +18,34 @@ use hafleet_state::{Activation, Outcome, Pace, Peer, Reconcile};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-/// Changes of the view come by themselves.
+/// The loop also wakes on every change of the membership view, so the interval can be long.
 pub(crate) const PACE: Pace = Pace::every_ms(30_000).backoff_ms(1_000, 30_000);
 
-/// How long a node that has just started waits for each that it asks whom the fleet has thrown out.
+/// The timeout for fetching one peer's CRLs during the startup check.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(2);
-/// How long whoever publishes a list waits for the others to have it.
+/// The time that publishing a CRL waits for the peers to receive it.
 const SPREADING: Duration = Duration::from_secs(5);
-/// So many states of others' lists are remembered as merged.
+/// The maximum number of peer digests that are remembered as already merged.
 const MAX_MERGED: usize = 1_000;
-/// The end of the names of files with lists.
 const SUFFIX: &str = ".crl";
-/// So many digits of a list's digest tell it from the others of its authority.
+/// The number of digest digits in a file name, which distinguish the CRLs of one CA.
 const MARK_LEN: usize = 16;
 
-/// Why a list was not taken.
+/// The reason why a CRL was not added to the store.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TakeError {
-    /// It does not count.
+    /// The CRL is malformed or not signed by a trusted CA.
     #[error(transparent)]
     Bad(#[from] RevocationError),
-    /// It could not be kept, and so is not in use either.
+    /// The CRL could not be written to disk, and therefore was not applied.
     #[error("{path}: {source}")]
     Unkept {
-        /// Where it was to be kept.
         path: PathBuf,
         source: std::io::Error,
     },
 }
 
-/// The lists of this node. Clones are the same.
+/// This node's CRLs, on disk and in its credentials. Clones share them.
 #[derive(Clone)]
 pub(crate) struct RevocationStore {
     credentials: Arc<Credentials>,
@@ -57,20 +54,19 @@ pub(crate) struct RevocationStore {
 }
 
 impl RevocationStore {
-    /// Whose lists they are.
     pub(crate) fn credentials(&self) -> &Credentials {
         &self.credentials
     }
 
-    /// With the lists that were kept in `directory`, which is made if it is not there, and those in the file `beside` this
-    /// node's certificate.
+    /// Opens the store in `directory`, creating the directory if necessary. Applies the stored CRLs, and imports those
+    /// in `bundle_path`, the file beside this node's certificate.
     ///
     /// # Errors
-    /// When the directory cannot be made or read.
+    /// Fails if the directory cannot be created or read.
     pub(crate) fn open(
         credentials: Arc<Credentials>,
         directory: PathBuf,
-        beside: &Path,
+        bundle_path: &Path,
     ) -> std::io::Result<Self> {
         file::make_directory(&directory)?;
         for entry in std::fs::read_dir(&directory)? {
@@ -78,8 +74,8 @@ impl RevocationStore {
             if path.extension().is_none_or(|extension| extension != "crl") {
                 continue;
             }
-            let taken = std::fs::read(&path).map(|list| credentials.revoke(&list));
-            match taken {
+            let result = std::fs::read(&path).map(|list| credentials.revoke(&list));
+            match result {
                 Ok(Ok(_)) => {}
                 Ok(Err(error)) => {
                     tracing::warn!(%error, "{}: ignoring an invalid revocation list", path.display());
@@ -94,40 +90,40 @@ impl RevocationStore {
             directory,
             turn: Arc::default(),
         };
-        store.take_beside(beside);
+        store.take_beside(bundle_path);
         Ok(store)
     }
 
-    /// Takes the lists that came with this node's certificate. One that does not count is no reason not to start: the others
-    /// have them too.
+    /// Imports the CRLs that were delivered with this node's certificate. Errors do not prevent startup, because the
+    /// peers have the same CRLs.
     fn take_beside(&self, path: &Path) {
-        let file = match std::fs::read(path) {
-            Ok(file) => file,
+        let bundle = match std::fs::read(path) {
+            Ok(bundle) => bundle,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return,
             Err(error) => {
                 tracing::warn!(%error, "{}: cannot read the revocation lists", path.display());
                 return;
             }
         };
-        for list in revocation::split(&file) {
+        for list in revocation::split(&bundle) {
             if let Err(error) = self.take(&list) {
                 tracing::warn!(%error, "{}: ignoring a revocation list in this file", path.display());
             }
         }
     }
 
-    /// Keeps and uses `list` if it is newer than those of its authority that are in use, or says what they do not. The list,
-    /// and whether it did.
+    /// Persists and applies `list` if it is newer than its CA's current CRLs, or revokes something that they do not.
+    /// Returns the parsed CRL and whether it was applied.
     ///
     /// # Errors
-    /// When it does not count or cannot be kept.
+    /// Fails if the CRL is invalid or cannot be written.
     pub(crate) fn take(&self, list: &[u8]) -> Result<(RevocationList, bool), TakeError> {
-        let _turn = self.turn.lock();
+        let _guard = self.turn.lock();
         let list = self.credentials.examine(list)?;
-        let Some(more) = self.credentials.revocations().with(list.clone()) else {
+        let Some(updated) = self.credentials.revocations().with(list.clone()) else {
             return Ok((list, false));
         };
-        self.keep(list.authority(), more.of(list.authority().as_str()))?;
+        self.keep(list.authority(), updated.of(list.authority().as_str()))?;
         let is_newer = self.credentials.revoke(list.der())?;
         tracing::info!(
             authority = %list.authority(),
@@ -139,42 +135,44 @@ impl RevocationStore {
         Ok((list, is_newer))
     }
 
-    /// Has files with the lists of `authority` and no others. The newest is where the released versions look for it, and is
-    /// written last: what it replaces is in a file of its own by then, or says nothing that the others do not.
+    /// Replaces the CRL files of `authority` with `lists`, which are ordered newest first.
+    ///
+    /// The newest CRL goes to the path that released versions read, and is written last. By then the CRL that it
+    /// overwrites either has its own file or is covered by the others.
     fn keep(
         &self,
         authority: &AuthorityId,
         lists: &[Arc<RevocationList>],
     ) -> Result<(), TakeError> {
         let path = |name: String| self.directory.join(name);
-        let mut kept = Vec::new();
+        let mut current_paths = Vec::new();
         for (index, list) in lists.iter().enumerate().rev() {
-            let mark = Digest::of(list.der()).to_string();
-            let mark = mark.get(..MARK_LEN).unwrap_or_default();
+            let digest = Digest::of(list.der()).to_string();
+            let digest = digest.get(..MARK_LEN).unwrap_or_default();
             let path = path(match index {
                 0 => format!("{authority}{SUFFIX}"),
-                _ => format!("{authority}-{mark}{SUFFIX}"),
+                _ => format!("{authority}-{digest}{SUFFIX}"),
             });
             let written = file::write(&path, list.der(), file::PRIVATE);
             written.map_err(|source| TakeError::Unkept {
                 path: path.clone(),
                 source,
             })?;
-            kept.push(path);
+            current_paths.push(path);
         }
-        let own = format!("{authority}-");
+        let prefix = format!("{authority}-");
         let files = std::fs::read_dir(&self.directory);
         for entry in files.into_iter().flatten().flatten() {
-            let is_own = entry.file_name().to_string_lossy().starts_with(&own);
-            if is_own && !kept.contains(&entry.path()) {
-                // One that stays says nothing new, and is gone with the next list.
+            let has_prefix = entry.file_name().to_string_lossy().starts_with(&prefix);
+            if has_prefix && !current_paths.contains(&entry.path()) {
+                // A leftover file is redundant, and the next CRL of this CA removes it.
                 let _ = file::remove(&entry.path());
             }
         }
         Ok(())
     }
 
-    /// Has the others know which lists this node has.
+    /// Gossips the numbers and digests of this node's CRLs.
     pub(crate) fn tell(&self, cluster: &Cluster) {
         let revocations = self.credentials.revocations();
         let (numbers, digests) = (revocations.numbers(), revocations.digests());
@@ -186,12 +184,12 @@ impl RevocationStore {
         });
     }
 
-    /// Waits until all whom this node is connected to have its lists, so that whoever is on one is let in nowhere; or until
-    /// [`SPREADING`] is over. Those that lack them then fetch them later.
+    /// Waits until all connected peers have this node's CRLs, so that none of them accepts a revoked certificate. Gives
+    /// up after [`PROPAGATION_TIMEOUT`]; the remaining peers fetch the CRLs later.
     pub(crate) async fn wait_for_others(&self, cluster: &Cluster) {
         let mut view = cluster.view();
-        let have_all = view.wait_for(|view| self.lacking(view).next().is_none());
-        let in_time = tokio::time::timeout(SPREADING, have_all).await.is_ok();
+        let propagated = view.wait_for(|view| self.lacking(view).next().is_none());
+        let in_time = tokio::time::timeout(SPREADING, propagated).await.is_ok();
         if !in_time {
             let view = Arc::clone(&cluster.view().borrow());
             let nodes: Vec<_> = self.lacking(&view).map(NodeId::as_str).collect();
@@ -202,27 +200,27 @@ impl RevocationStore {
         }
     }
 
-    /// Those whom this node is connected to and who have not said that they have its lists.
+    /// Returns the connected peers that have not reported the same CRLs as this node.
     fn lacking<'a>(&self, view: &'a View) -> impl Iterator<Item = &'a NodeId> {
         let revocations = self.credentials.revocations();
         let (numbers, digests) = (revocations.numbers(), revocations.digests());
         let connected = view
             .live_peers()
             .filter(|peer| peer.link == Some(LinkState::Connected));
-        let lacking = connected.filter(move |peer| match &peer.report.revocation_digests {
-            // Agents of earlier versions say only the numbers.
-            theirs if theirs.is_empty() => peer.report.revocations != numbers,
-            theirs => *theirs != digests,
+        let out_of_sync = connected.filter(move |peer| match &peer.report.revocation_digests {
+            // Older agents report only the CRL numbers.
+            peer_digests if peer_digests.is_empty() => peer.report.revocations != numbers,
+            peer_digests => *peer_digests != digests,
         });
-        lacking.map(|peer| &peer.report.id)
+        out_of_sync.map(|peer| &peer.report.id)
     }
 
-    /// The number of each authority's newest list.
+    /// Returns the number of each CA's newest CRL.
     pub(crate) fn numbers(&self) -> BTreeMap<String, u64> {
         self.credentials.revocations().numbers()
     }
 
-    /// The lists of `authority`, in DER, the newest first.
+    /// Returns the CRLs of `authority` in DER, newest first.
     pub(crate) fn lists(&self, authority: &str) -> Vec<Vec<u8>> {
         let revocations = self.credentials.revocations();
         let lists = revocations.of(authority).iter();
@@ -230,40 +228,41 @@ impl RevocationStore {
     }
 }
 
-/// Fetches lists from others, and tells others which this node has. When a node starts, it asks everybody first, so that no
-/// document is taken from somebody whom the fleet has thrown out.
+/// The control loop that fetches CRLs from peers and announces this node's CRLs.
+///
+/// At startup it first queries all peers, so that this node accepts no document from a revoked node (I11).
 pub(crate) struct RevocationLoop {
     store: RevocationStore,
     cluster: Cluster,
     view: watch::Receiver<Arc<View>>,
     inquiry: Inquiry,
-    /// What others had of which nothing is missing here any more, by its digest.
+    /// The digests of peers' CRL sets that have already been merged into the store.
     merged: BTreeSet<Digest>,
 }
 
 impl RevocationLoop {
     pub(crate) fn new(store: RevocationStore, cluster: Cluster) -> Self {
-        let is_new = DocumentKind::ALL.map(|kind| cluster.document(kind).borrow().is_none());
-        let can_do_without = !store.numbers().is_empty() || is_new.contains(&false);
+        let is_missing = DocumentKind::ALL.map(|kind| cluster.document(kind).borrow().is_none());
+        let may_time_out = !store.numbers().is_empty() || is_missing.contains(&false);
         Self {
             store,
             view: cluster.view(),
             cluster,
-            inquiry: Inquiry::new(can_do_without, Instant::now()),
+            inquiry: Inquiry::new(may_time_out, Instant::now()),
             merged: BTreeSet::new(),
         }
     }
 
-    /// Takes all lists of `authority` that `node` has.
+    /// Fetches and adds all CRLs of `authority` that `node` has.
     async fn fetch(&self, node: &NodeId, authority: &str) -> Result<(), String> {
-        let forward = Peer::to(&self.cluster, node).map_err(|error| error.to_string())?;
-        for list in forward.revocations(authority).await? {
+        let peer = Peer::to(&self.cluster, node).map_err(|error| error.to_string())?;
+        for list in peer.revocations(authority).await? {
             self.store.take(&list).map_err(|error| error.to_string())?;
         }
         Ok(())
     }
 
-    /// Takes what `node` has of our authorities. Whether it has answered.
+    /// Fetches the CRLs of all trusted CAs from `node`. Returns whether that succeeded in time.
     async fn ask(&self, node: &NodeId) -> bool {
         let fetch_all = async {
             for authority in self.store.credentials.authorities() {
@@ -271,25 +270,27 @@ impl RevocationLoop {
             }
             Ok::<_, String>(())
         };
-        let answered = tokio::time::timeout(ANSWER_DEADLINE, fetch_all).await;
-        matches!(answered, Ok(Ok(())))
+        let result = tokio::time::timeout(ANSWER_DEADLINE, fetch_all).await;
+        matches!(result, Ok(Ok(())))
     }
 
-    /// Asks those who are there whom the fleet has thrown out: this node takes no documents before it knows. For how long others
-    /// are waited for, if they are.
+    /// Advances the startup check by fetching CRLs from the connected peers. This node accepts no documents until the
+    /// check finishes.
+    ///
+    /// Returns the remaining time to wait for other peers, if a timeout is running.
     async fn ask_first(&mut self) -> Option<Duration> {
         let view = Arc::clone(&self.view.borrow_and_update());
         let nodes = self.inquiry.to_ask(&view);
-        let answers = join_all(nodes.iter().map(|node| self.ask(node))).await;
+        let responses = join_all(nodes.iter().map(|node| self.ask(node))).await;
         let now = Instant::now();
-        for (node, has_answered) in nodes.into_iter().zip(answers) {
-            if has_answered {
+        for (node, has_responded) in nodes.into_iter().zip(responses) {
+            if has_responded {
                 self.inquiry.answered(node, now);
             }
         }
-        let left = self.inquiry.left(&view, now)?;
-        if !left.is_zero() {
-            return Some(left);
+        let remaining = self.inquiry.left(&view, now)?;
+        if !remaining.is_zero() {
+            return Some(remaining);
         }
         tracing::info!(
             "revocation check finished; accepting documents from peers"
@@ -298,51 +299,51 @@ impl RevocationLoop {
         None
     }
 
-    /// Fetches what others have and this node has not. Those that say so and cannot be asked are no harm: the others are asked
-    /// too.
+    /// Fetches the CRLs that peers advertise and this node lacks. A peer that fails does not prevent fetching from the
+    /// others.
     async fn catch_up(&mut self) -> Result<(), String> {
         let view = Arc::clone(&self.view.borrow_and_update());
-        let mut failure = Ok(());
-        for lead in leads(&view, &self.store.credentials.revocations(), &self.merged) {
-            match self.fetch(&lead.node, &lead.authority).await {
+        let mut result = Ok(());
+        for source in leads(&view, &self.store.credentials.revocations(), &self.merged) {
+            match self.fetch(&source.node, &source.authority).await {
                 Ok(()) => {
                     if self.merged.len() >= MAX_MERGED {
                         self.merged.clear();
                     }
-                    self.merged.extend(lead.digest);
+                    self.merged.extend(source.digest);
                 }
-                Err(error) => failure = Err(format!("cannot fetch the revocation list from {}: {error}", lead.node)),
+                Err(error) => result = Err(format!("cannot fetch the revocation list from {}: {error}", source.node)),
             }
         }
-        failure
+        result
     }
 }
 
-/// A node that may have lists which this one has not.
+/// A peer that may have CRLs that this node lacks.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Lead {
     pub(crate) node: NodeId,
     pub(crate) authority: String,
-    /// Of its newest list.
+    /// The number of the peer's newest CRL from this CA.
     pub(crate) number: u64,
-    /// Over its lists; none of an agent that does not say.
+    /// The digest of the peer's CRLs from this CA. Older agents report none.
     digest: Option<Digest>,
 }
 
-/// Who has a newer list than `own`, or as new a one and others that are not `merged`. None means that this node lacks nothing
-/// that it could have.
-pub(crate) fn leads(view: &View, own: &Revocations, merged: &BTreeSet<Digest>) -> Vec<Lead> {
-    let (numbers, digests) = (own.numbers(), own.digests());
-    let mut leads = Vec::new();
+/// Returns the peers that have a newer CRL than `local`, or the same number with a different digest that is not in
+/// `merged`. An empty result means that this node is up to date.
+pub(crate) fn leads(view: &View, local: &Revocations, merged: &BTreeSet<Digest>) -> Vec<Lead> {
+    let (numbers, digests) = (local.numbers(), local.digests());
+    let mut sources = Vec::new();
     for peer in view.live_peers() {
         for (authority, number) in &peer.report.revocations {
-            let known = numbers.get(authority).copied().unwrap_or_default();
+            let local_number = numbers.get(authority).copied().unwrap_or_default();
             let digest = peer.report.revocation_digests.get(authority).copied();
-            let is_other = digest.is_some_and(|digest| {
+            let differs = digest.is_some_and(|digest| {
                 digests.get(authority) != Some(&digest) && !merged.contains(&digest)
             });
-            if *number > known || (*number == known && is_other) {
-                leads.push(Lead {
+            if *number > local_number || (*number == local_number && differs) {
+                sources.push(Lead {
                     node: peer.report.id.clone(),
                     authority: authority.clone(),
                     number: *number,
@@ -351,7 +352,7 @@ pub(crate) fn leads(view: &View, own: &Revocations, merged: &BTreeSet<Digest>) -
             }
         }
     }
-    leads
+    sources
 }
 
 impl Reconcile for RevocationLoop {
@@ -364,16 +365,16 @@ impl Reconcile for RevocationLoop {
     }
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
-        let left = match self.cluster.revocation_check().is_over() {
+        let remaining = match self.cluster.revocation_check().is_over() {
             true => None,
             false => self.ask_first().await,
         };
-        let caught_up = self.catch_up().await;
+        let result = self.catch_up().await;
         self.store.tell(&self.cluster);
-        match (caught_up, left) {
+        match (result, remaining) {
             (Err(failure), _) => Outcome::Failed(failure),
-            (Ok(()), Some(left)) => Outcome::later(
-                left,
+            (Ok(()), Some(remaining)) => Outcome::later(
+                remaining,
                 "waiting for revocation lists from the seeds",
             ),
             (Ok(()), None) => Outcome::Done,

@@ -1,4 +1,4 @@
-//! Lists that are kept across a restart.
+//! Tests of storing CRLs across restarts, and of choosing the peers to fetch them from.
 
 use std::time::SystemTime;
 
@@ -10,149 +10,149 @@ use hafleet_model::FleetName;
 
 use super::*;
 
-fn credentials(authority: &Authority) -> Arc<Credentials> {
+fn credentials(root_ca: &Authority) -> Arc<Credentials> {
     let node = Principal::Node(NodeId::new("lb1").unwrap());
-    let issued = authority.issue(&IssueRequest::new(node)).unwrap();
+    let issued = root_ca.issue(&IssueRequest::new(node)).unwrap();
     let pem = [
-        authority.certificate_pem(),
+        root_ca.certificate_pem(),
         &issued.certificate_pem,
         &issued.key_pem,
     ];
     let files = IdentityFiles::from_directory("test".as_ref());
-    let read = Credentials::from_pem(pem.map(str::as_bytes), &files, SystemTime::now());
-    Arc::new(read.unwrap())
+    let credentials = Credentials::from_pem(pem.map(str::as_bytes), &files, SystemTime::now());
+    Arc::new(credentials.unwrap())
 }
 
 fn open_in(credentials: &Arc<Credentials>, directory: &Path) -> RevocationStore {
-    let nowhere = directory.join("nowhere.pem");
-    RevocationStore::open(Arc::clone(credentials), directory.to_owned(), &nowhere).unwrap()
+    let missing_bundle = directory.join("nowhere.pem");
+    RevocationStore::open(Arc::clone(credentials), directory.to_owned(), &missing_bundle).unwrap()
 }
 
-/// A list of its own, which knows no other.
-fn list_of(authority: &Authority, holder: &str) -> String {
+/// Returns a CRL that revokes the node `holder` and builds on no earlier CRL.
+fn list_of(root_ca: &Authority, holder: &str) -> String {
     let request = RevokeRequest {
         holders: vec![Holder::Node(NodeId::new(holder).unwrap())],
         ..RevokeRequest::default()
     };
-    authority.revoke(None, &request, SystemTime::now()).unwrap()
+    root_ca.revoke(None, &request, SystemTime::now()).unwrap()
 }
 
 #[test]
-fn a_list_counts_after_a_restart_and_an_older_one_never_replaces_it() {
-    let authority = Authority::create(FleetName::new("shop").unwrap()).unwrap();
+fn crl_survives_restart_and_is_not_replaced_by_an_older_one() {
+    let root_ca = Authority::create(FleetName::new("shop").unwrap()).unwrap();
     let directory = tempfile::tempdir().unwrap();
-    let kept = directory.path().join("revocations");
+    let store_directory = directory.path().join("revocations");
     let open = || {
-        let credentials = credentials(&authority);
-        (open_in(&credentials, &kept), credentials)
+        let credentials = credentials(&root_ca);
+        (open_in(&credentials, &store_directory), credentials)
     };
-    let (store, own) = open();
-    let certificate = own.facts().revocable();
-    let nobody = RevokeRequest::default();
-    let first = authority.revoke(None, &nobody, SystemTime::now()).unwrap();
+    let (store, original) = open();
+    let certificate = original.facts().revocable();
+    let empty_request = RevokeRequest::default();
+    let first = root_ca.revoke(None, &empty_request, SystemTime::now()).unwrap();
     let (parsed, is_newer) = store.take(first.as_bytes()).unwrap();
     assert!(is_newer);
-    let second = authority
+    let second = root_ca
         .revoke(
             Some(&parsed),
-            &vec![own.facts().serial].into(),
+            &vec![original.facts().serial].into(),
             SystemTime::now(),
         )
         .unwrap();
     assert!(store.take(second.as_bytes()).unwrap().1);
     assert!(!store.take(first.as_bytes()).unwrap().1);
 
-    let (store, again) = open();
-    assert!(again.revocations().is_revoked(&certificate));
+    let (store, reloaded) = open();
+    assert!(reloaded.revocations().is_revoked(&certificate));
     assert!(!store.take(first.as_bytes()).unwrap().1);
     let authority_id = parsed.authority().as_str();
     let lists = store.lists(authority_id);
     assert_eq!(lists.len(), 1);
-    assert_eq!(again.examine(&lists[0]).unwrap().number(), 2);
+    assert_eq!(reloaded.examine(&lists[0]).unwrap().number(), 2);
     assert!(store.lists("0").is_empty());
 }
 
 #[test]
-fn a_list_that_cannot_be_kept_is_not_used() {
-    let authority = Authority::create(FleetName::new("shop").unwrap()).unwrap();
+fn crl_is_not_applied_if_the_write_fails() {
+    let root_ca = Authority::create(FleetName::new("shop").unwrap()).unwrap();
     let directory = tempfile::tempdir().unwrap();
-    let own = credentials(&authority);
-    let kept = directory.path().join("revocations");
-    let store = open_in(&own, &kept);
-    std::fs::remove_dir(&kept).unwrap();
-    let list = authority
-        .revoke(None, &vec![own.facts().serial].into(), SystemTime::now())
+    let node_credentials = credentials(&root_ca);
+    let store_directory = directory.path().join("revocations");
+    let store = open_in(&node_credentials, &store_directory);
+    std::fs::remove_dir(&store_directory).unwrap();
+    let list = root_ca
+        .revoke(None, &vec![node_credentials.facts().serial].into(), SystemTime::now())
         .unwrap();
     assert!(matches!(
         store.take(list.as_bytes()),
         Err(TakeError::Unkept { .. })
     ));
-    assert!(!own.revocations().is_revoked(&own.facts().revocable()));
+    assert!(!node_credentials.revocations().is_revoked(&node_credentials.facts().revocable()));
 }
 
 #[test]
-fn a_file_that_is_no_list_is_passed_over() {
-    let authority = Authority::create(FleetName::new("shop").unwrap()).unwrap();
+fn corrupt_crl_file_is_ignored() {
+    let root_ca = Authority::create(FleetName::new("shop").unwrap()).unwrap();
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("0.crl"), b"flipped bits").unwrap();
-    let store = open_in(&credentials(&authority), directory.path());
+    let store = open_in(&credentials(&root_ca), directory.path());
     assert!(store.numbers().is_empty());
 }
 
 #[test]
-fn lists_that_know_nothing_of_each_other_are_all_kept_until_one_has_it_all() {
-    let authority = Authority::create(FleetName::new("shop").unwrap()).unwrap();
+fn independent_crls_are_kept_until_one_covers_them_all() {
+    let root_ca = Authority::create(FleetName::new("shop").unwrap()).unwrap();
     let directory = tempfile::tempdir().unwrap();
-    let own = credentials(&authority);
-    let store = open_in(&own, directory.path());
+    let original = credentials(&root_ca);
+    let store = open_in(&original, directory.path());
     for holder in ["lb3", "lb4"] {
         assert!(
             store
-                .take(list_of(&authority, holder).as_bytes())
+                .take(list_of(&root_ca, holder).as_bytes())
                 .unwrap()
                 .1
         );
     }
-    let files = || std::fs::read_dir(directory.path()).unwrap().count();
-    assert_eq!(files(), 2);
+    let file_count = || std::fs::read_dir(directory.path()).unwrap().count();
+    assert_eq!(file_count(), 2);
 
-    let again = credentials(&authority);
-    let store = open_in(&again, directory.path());
+    let reloaded = credentials(&root_ca);
+    let store = open_in(&reloaded, directory.path());
     for holder in ["lb3", "lb4"] {
         let holder = Holder::Node(NodeId::new(holder).unwrap());
-        assert!(again.revocations().revoked_before(&holder).is_some());
+        assert!(reloaded.revocations().revoked_before(&holder).is_some());
     }
-    let both: Vec<_> = again.revocations().lists().cloned().collect();
+    let both: Vec<_> = reloaded.revocations().lists().cloned().collect();
     let both = both.iter().map(|list| &**list);
-    let nobody = RevokeRequest::default();
-    let all = authority.revoke(both, &nobody, SystemTime::now()).unwrap();
-    assert!(store.take(all.as_bytes()).unwrap().1);
-    assert_eq!(files(), 1);
+    let empty_request = RevokeRequest::default();
+    let combined = root_ca.revoke(both, &empty_request, SystemTime::now()).unwrap();
+    assert!(store.take(combined.as_bytes()).unwrap().1);
+    assert_eq!(file_count(), 1);
 }
 
 #[test]
-fn the_lists_beside_a_nodes_certificate_count_from_its_start() {
-    let authority = Authority::create(FleetName::new("shop").unwrap()).unwrap();
+fn bundled_crls_apply_at_startup() {
+    let root_ca = Authority::create(FleetName::new("shop").unwrap()).unwrap();
     let directory = tempfile::tempdir().unwrap();
-    let beside = directory.path().join("revocations.pem");
-    let lists = [list_of(&authority, "lb3"), list_of(&authority, "lb4")];
-    std::fs::write(&beside, lists.concat()).unwrap();
-    let own = credentials(&authority);
-    let kept = directory.path().join("revocations");
-    let store = RevocationStore::open(Arc::clone(&own), kept, &beside).unwrap();
-    assert_eq!(own.revocations().lists().count(), 2);
+    let bundle_path = directory.path().join("revocations.pem");
+    let lists = [list_of(&root_ca, "lb3"), list_of(&root_ca, "lb4")];
+    std::fs::write(&bundle_path, lists.concat()).unwrap();
+    let node_credentials = credentials(&root_ca);
+    let store_directory = directory.path().join("revocations");
+    let store = RevocationStore::open(Arc::clone(&node_credentials), store_directory, &bundle_path).unwrap();
+    assert_eq!(node_credentials.revocations().lists().count(), 2);
     assert_eq!(store.numbers().len(), 1);
 }
 
-/// What a node sees of one other that has these lists.
-fn seen(revocations: &Revocations, says_digests: bool) -> View {
+/// Returns a view with a single peer that advertises `revocations`.
+fn seen(revocations: &Revocations, reports_digests: bool) -> View {
     let mut report = blank_report(
         NodeId::new("lb2").unwrap(),
         1,
         "192.0.2.2:1".parse().unwrap(),
     );
     report.revocations = revocations.numbers();
-    if says_digests {
+    if reports_digests {
         report.revocation_digests = revocations.digests();
     }
     let member = Member {
@@ -177,29 +177,29 @@ fn seen(revocations: &Revocations, says_digests: bool) -> View {
 }
 
 #[test]
-fn lists_are_fetched_from_whoever_may_have_what_is_missing_here() {
-    let authority = Authority::create(FleetName::new("shop").unwrap()).unwrap();
-    let [none, one, other, both] = [&[][..], &["lb3"], &["lb4"], &["lb3", "lb4"]].map(|holders| {
-        let own = credentials(&authority);
+fn crls_are_fetched_from_peers_that_may_have_missing_ones() {
+    let root_ca = Authority::create(FleetName::new("shop").unwrap()).unwrap();
+    let [none, lb3, lb4, both] = [&[][..], &["lb3"], &["lb4"], &["lb3", "lb4"]].map(|holders| {
+        let local = credentials(&root_ca);
         for holder in holders {
-            own.revoke(list_of(&authority, holder).as_bytes()).unwrap();
+            local.revoke(list_of(&root_ca, holder).as_bytes()).unwrap();
         }
-        own.revocations()
+        local.revocations()
     });
     let mut merged = BTreeSet::new();
-    let wants = |own: &Revocations, theirs: &Revocations, merged: &BTreeSet<Digest>| {
-        leads(&seen(theirs, true), own, merged).len()
+    let source_count = |local: &Revocations, peer: &Revocations, merged: &BTreeSet<Digest>| {
+        leads(&seen(peer, true), local, merged).len()
     };
-    assert_eq!(wants(&none, &one, &merged), 1);
-    assert_eq!(wants(&one, &none, &merged), 0);
-    assert_eq!(wants(&one, &one, &merged), 0);
-    // Of one number, and not the same.
-    assert_eq!(wants(&one, &other, &merged), 1);
-    assert_eq!(wants(&one, &both, &merged), 1);
-    // Once that was fetched it is no news, whatever else there is here.
-    merged.extend(one.digests().into_values());
-    assert_eq!(wants(&both, &one, &merged), 0);
-    // An agent that has numbers only is asked for a higher one.
-    assert_eq!(leads(&seen(&one, false), &none, &merged).len(), 1);
-    assert_eq!(leads(&seen(&other, false), &one, &merged).len(), 0);
+    assert_eq!(source_count(&none, &lb3, &merged), 1);
+    assert_eq!(source_count(&lb3, &none, &merged), 0);
+    assert_eq!(source_count(&lb3, &lb3, &merged), 0);
+    // The numbers are equal, but the digests differ.
+    assert_eq!(source_count(&lb3, &lb4, &merged), 1);
+    assert_eq!(source_count(&lb3, &both, &merged), 1);
+    // A digest that was already merged is not fetched again, even though the local digest differs.
+    merged.extend(lb3.digests().into_values());
+    assert_eq!(source_count(&both, &lb3, &merged), 0);
+    // A peer that reports only numbers is queried only if its number is higher.
+    assert_eq!(leads(&seen(&lb3, false), &none, &merged).len(), 1);
+    assert_eq!(leads(&seen(&lb4, false), &lb3, &merged).len(), 0);
 }

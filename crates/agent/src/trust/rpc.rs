@@ -1,4 +1,4 @@
-//! Calls about lists of revoked certificates, join tokens of the nodes that have an issuer, and renewal.
+//! RPC handlers for CRLs, join tokens, the intermediate CA and certificate renewal.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use tonic::{Request, Response, Status};
 use super::joins::Issuing;
 use super::revocations::{RevocationStore, TakeError};
 
-/// The handles of the RPCs about identities.
+/// The handles that the certificate, revocation and join RPCs need.
 #[derive(Clone)]
 pub(crate) struct TrustApi {
     pub(crate) fleet: Fleet,
@@ -25,7 +25,7 @@ pub(crate) struct TrustApi {
     pub(crate) certificates: CertificateWriter,
 }
 
-/// Takes a list of revoked certificates for the whole fleet.
+/// Publishes a CRL to the whole fleet.
 pub(crate) async fn publish_revocations(
     trust: &TrustApi,
     request: Request<v1::PublishRevocationsRequest>,
@@ -38,14 +38,14 @@ pub(crate) async fn publish_revocations(
     Ok(Response::new(published))
 }
 
-/// Takes a list, and waits a moment for the others to have it: what is written next, such as a new key, has to be safe from those
-/// whom the list names.
+/// Adds a CRL and waits briefly for the peers to receive it, so that the next write, such as a new key, is safe from
+/// the revoked holders.
 pub(crate) async fn taken(
     trust: &TrustApi,
     list: &[u8],
 ) -> Result<v1::PublishRevocationsResponse, Failure> {
-    let taken = trust.revocations.take(list);
-    let (list, is_newer) = taken.map_err(|error| match error {
+    let result = trust.revocations.take(list);
+    let (list, is_newer) = result.map_err(|error| match error {
         TakeError::Bad(error) => Failure::invalid("list", error.to_string()),
         error @ TakeError::Unkept { .. } => Failure::Internal(error.to_string()),
     })?;
@@ -62,7 +62,7 @@ pub(crate) async fn taken(
     })
 }
 
-/// The lists of an authority that this node holds, in DER, the newest first.
+/// Returns this node's CRLs of one CA in DER, newest first.
 pub(crate) async fn get_revocations(
     trust: &TrustApi,
     request: Request<v1::GetRevocationsRequest>,
@@ -79,14 +79,14 @@ pub(crate) async fn get_revocations(
     }))
 }
 
-/// Makes a token here, or has a node do it that has an issuer.
+/// Creates a join token on this node, or forwards the request to a node that has an intermediate CA.
 pub(crate) async fn create_token(
     trust: &TrustApi,
     request: Request<v1::CreateJoinTokenRequest>,
 ) -> Answer<v1::CreateJoinTokenResponse> {
     let (note, author) = (note(&request), caller(&request)?.clone());
     if trust.confirm_caller(&author).await?.is_temporary {
-        // A node's key gives lasting admin access.
+        // A node's key grants permanent admin access.
         return Err(Failure::TemporaryCertificate("cannot create join tokens").into());
     }
     let request = request.into_inner();
@@ -95,8 +95,8 @@ pub(crate) async fn create_token(
         node => node.to_owned(),
     };
     note.about(node.as_str());
-    let is_meant = request.issuer.is_empty() || request.issuer == trust.fleet.node.as_str();
-    let created = match is_meant && trust.issuing.issuer().is_ok() {
+    let may_create_here = request.issuer.is_empty() || request.issuer == trust.fleet.node.as_str();
+    let created = match may_create_here && trust.issuing.issuer().is_ok() {
         true => trust.issuing.create(&request, &author).await?,
         false => trust.create_token_elsewhere(request).await?,
     };
@@ -106,28 +106,28 @@ pub(crate) async fn create_token(
     Ok(Response::new(created))
 }
 
-/// The join tokens of all nodes or of this one.
+/// Lists the join tokens of all nodes, or only of this node.
 pub(crate) async fn list_tokens(
     trust: &TrustApi,
     request: Request<v1::ListJoinTokensRequest>,
 ) -> Answer<v1::ListJoinTokensResponse> {
-    let mut listed = v1::ListJoinTokensResponse {
+    let mut response = v1::ListJoinTokensResponse {
         tokens: trust.issuing.list(),
         missing: Vec::new(),
     };
     if !request.get_ref().this_node_only {
-        let ask = |node: NodeId| async move {
+        let fetch_tokens = |node: NodeId| async move {
             match Peer::to(&trust.fleet.cluster, &node) {
                 Ok(peer) => peer.tokens().await,
                 Err(error) => Err(format!("{node}: {error}")),
             }
         };
-        listed.missing = trust.fleet.ask_others(ask, &mut listed.tokens).await;
+        response.missing = trust.fleet.ask_others(fetch_tokens, &mut response.tokens).await;
     }
-    Ok(Response::new(listed))
+    Ok(Response::new(response))
 }
 
-/// Takes a join token back, on all nodes or on this one.
+/// Removes a join token from the node that stores it. With `this_node_only`, peers are not tried.
 pub(crate) async fn remove_token(
     trust: &TrustApi,
     request: Request<v1::RemoveJoinTokenRequest>,
@@ -143,12 +143,12 @@ pub(crate) async fn remove_token(
     if trust.issuing.remove(&id)? {
         return removed_by(&trust.fleet.node);
     }
-    let others = if this_node_only {
+    let peers = if this_node_only {
         Vec::new()
     } else {
         trust.fleet.others()
     };
-    for issuer in others {
+    for issuer in peers {
         if Peer::to(&trust.fleet.cluster, &issuer)?
             .remove_token(&id)
             .await?
@@ -159,7 +159,7 @@ pub(crate) async fn remove_token(
     Err(Failure::UnknownToken(id).into())
 }
 
-/// Gives the fleet an issuer, where this node leads. Only a person replaces one that is good.
+/// Stores the fleet's intermediate CA. Runs on the leader. Only a user can replace a CA that is still valid.
 pub(crate) async fn put_issuer(
     trust: &TrustApi,
     request: Request<v1::PutIssuerRequest>,
@@ -169,38 +169,38 @@ pub(crate) async fn put_issuer(
     let request = request.into_inner();
     let pem = [&*request.certificate_pem, &request.key_pem];
     let files = ["certificate_pem", "key_pem"].map(Path::new);
-    let issuer = Issuer::from_pem(&trust.fleet.name, pem, files);
-    let issuer = issuer.map_err(|error| Failure::invalid("certificate_pem", error.to_string()))?;
-    note.about(issuer.facts().serial.to_string());
+    let ca = Issuer::from_pem(&trust.fleet.name, pem, files);
+    let ca = ca.map_err(|error| Failure::invalid("certificate_pem", error.to_string()))?;
+    note.about(ca.facts().serial.to_string());
     let intent = Intent::new(author, request.comment, false);
     let credentials = trust.revocations.credentials();
     let replace = request.replace && !is_node;
-    let people = credentials.lists_by_issuers();
+    let user_crls = credentials.lists_by_issuers();
     let put = trust
         .certificates
-        .put_issuer(&issuer, credentials, replace, &intent);
+        .put_issuer(&ca, credentials, replace, &intent);
     let written = put.await?;
-    if !people.is_empty() && !written.is_unchanged {
-        // Who was revoked by the old issuer stays so.
-        let earlier = people.iter().map(AsRef::as_ref);
-        let list = issuer.revoke(earlier, &RevokeRequest::default(), SystemTime::now());
+    if !user_crls.is_empty() && !written.is_unchanged {
+        // Users whom the old CA revoked must stay revoked.
+        let previous_crls = user_crls.iter().map(AsRef::as_ref);
+        let list = ca.revoke(previous_crls, &RevokeRequest::default(), SystemTime::now());
         let list = list.map_err(|error| Failure::Internal(with_causes(&error)))?;
-        credentials.know_issuer(issuer);
+        credentials.know_issuer(ca);
         taken(trust, list.as_bytes()).await?;
     }
     Ok(written.answer(&note))
 }
 
-/// Certifies a new key for whoever calls, with the names that they have.
+/// Issues a certificate for the caller's new key, with the same names as the current certificate.
 pub(crate) async fn renew(
     trust: &TrustApi,
     request: Request<v1::RenewCertificateRequest>,
 ) -> Answer<v1::RenewCertificateResponse> {
     let caller = caller(&request)?.clone();
     if let Some(node) = &caller.via {
-        // It could keep the key.
-        let words = format!("the request was relayed by node {node}; renewal requires a direct connection to an agent");
-        return Err(Status::permission_denied(words));
+        // The relaying node could substitute a key of its own.
+        let message = format!("the request was relayed by node {node}; renewal requires a direct connection to an agent");
+        return Err(Status::permission_denied(message));
     }
     trust.confirm_caller(&caller).await?;
     trust.issuing.issuer().map_err(Failure::NoIssuer)?;
@@ -211,22 +211,23 @@ pub(crate) async fn renew(
 }
 
 impl TrustApi {
-    /// Checks the certificate of `caller` again before a call that grants lasting access, and returns its facts.
+    /// Checks the certificate of `caller` again before a call that grants long-term access, and returns the
+    /// certificate's details.
     ///
-    /// An agent accepts connections as soon as it starts, and may have missed revocations while it was down. This waits until it has
-    /// fetched them from the peers that answer.
+    /// An agent accepts connections as soon as it starts, and may have missed revocations while it was down. This
+    /// method waits until the agent has fetched them from the reachable peers.
     pub(crate) async fn confirm_caller(&self, caller: &Caller) -> Result<CertificateFacts, Status> {
         // The first node of a new fleet has no peers to wait for.
         if self.fleet.specs.document().is_some() {
             self.fleet.cluster.revocation_check().over().await;
         }
-        let facts = certificate::facts(&caller.certificate);
-        let facts = facts.map_err(|error| Failure::Internal(error.to_string()))?;
-        match (self.revocations.credentials().revocations()).is_revoked(&facts.revocable()) {
+        let details = certificate::facts(&caller.certificate);
+        let details = details.map_err(|error| Failure::Internal(error.to_string()))?;
+        match (self.revocations.credentials().revocations()).is_revoked(&details.revocable()) {
             true => Err(Status::permission_denied(
                 "your certificate has been revoked",
             )),
-            false => Ok(facts),
+            false => Ok(details),
         }
     }
 
@@ -234,14 +235,14 @@ impl TrustApi {
         &self,
         request: v1::CreateJoinTokenRequest,
     ) -> Result<v1::CreateJoinTokenResponse, Failure> {
-        let mut issuers = self.issuers();
+        let mut candidates = self.issuers();
         if !request.issuer.is_empty() {
-            issuers.retain(|node| node.as_str() == request.issuer);
+            candidates.retain(|node| node.as_str() == request.issuer);
         }
-        let Some(issuer) = issuers.first() else {
+        let Some(issuer) = candidates.first() else {
             return Err(Failure::NoIssuer(match request.issuer.as_str() {
                 "" => "no live node has an intermediate CA".to_owned(),
-                named => format!("node {named} is not live or has no intermediate CA"),
+                requested => format!("node {requested} is not live or has no intermediate CA"),
             }));
         };
         let request = v1::CreateJoinTokenRequest {
@@ -252,12 +253,12 @@ impl TrustApi {
         peer.create_token(request).await
     }
 
-    /// The other live nodes that have an issuer of their own, or a token that is good.
+    /// Returns the live peers whose join listener is open, because they have a per-node CA or a valid token.
     fn issuers(&self) -> Vec<NodeId> {
         let view = self.fleet.cluster.view();
         let view = view.borrow();
         let live = view.live_peers();
-        let issuers = live.filter(|member| member.report.join_address.is_some());
-        issuers.map(|member| member.report.id.clone()).collect()
+        let accepting = live.filter(|member| member.report.join_address.is_some());
+        accepting.map(|member| member.report.id.clone()).collect()
     }
 }

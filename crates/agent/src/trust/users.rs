@@ -1,4 +1,4 @@
-//! People's certificates, by the fleet's issuer, which any agent gives and revokes; and their way into the dashboard.
+//! RPC handlers that issue and revoke user certificates with the fleet's intermediate CA, and list admissions.
 
 use std::time::{Duration, SystemTime};
 
@@ -13,18 +13,18 @@ use tonic::{Request, Response};
 
 use super::rpc::{TrustApi, taken};
 
-/// Certifies a key for a person.
+/// Issues a user certificate for the key in the request.
 pub(crate) async fn certify(
     trust: &TrustApi,
     request: Request<v1::CertifyPersonRequest>,
 ) -> Answer<v1::CertifyPersonResponse> {
-    let (note, caller) = (note(&request), caller(&request)?.clone());
+    let (audit_note, caller) = (note(&request), caller(&request)?.clone());
     let request = request.into_inner();
     let name: PersonName = required("name", &request.name)?;
     let role: Role = required("role", &request.role)?;
     let principal = Principal::Person { name, role };
-    note.about(principal.to_string());
-    // Whoever has a node's key on its machine is root there.
+    audit_note.about(principal.to_string());
+    // Among nodes, only this node may call: whoever holds its key on this machine is already root here.
     if caller
         .identity
         .node_id()
@@ -37,29 +37,29 @@ pub(crate) async fn certify(
         };
         return Err(denied.into());
     }
-    let lasting = match request.lasting {
-        Some(lasting) => Duration::try_from(lasting)
+    let ttl = match request.lasting {
+        Some(requested) => Duration::try_from(requested)
             .map_err(|_| Failure::invalid("lasting", "must not be negative"))?,
         None => CERTIFICATE_VALIDITY,
     };
-    let own = trust.confirm_caller(&caller).await?;
-    let lasting = lasting.min(CERTIFICATE_VALIDITY);
-    if own.is_temporary && (!request.temporary || Timestamp::now() + lasting > own.not_after) {
-        let refusal = "can issue only certificates with an earlier --expires-in";
-        return Err(Failure::TemporaryCertificate(refusal).into());
+    let caller_certificate = trust.confirm_caller(&caller).await?;
+    let ttl = ttl.min(CERTIFICATE_VALIDITY);
+    if caller_certificate.is_temporary && (!request.temporary || Timestamp::now() + ttl > caller_certificate.not_after) {
+        let reason = "can issue only certificates with an earlier --expires-in";
+        return Err(Failure::TemporaryCertificate(reason).into());
     }
     let credentials = trust.revocations.credentials();
     let revocations = credentials.revocations();
-    let wanted = IssueRequest {
+    let issue_request = IssueRequest {
         is_temporary: request.temporary,
-        valid_for: lasting,
+        valid_for: ttl,
         revoked_before: revocations.revoked_before(&Holder::from(&principal)),
         ..IssueRequest::new(principal)
     };
-    let issuer = trust.fleets_issuer().await?;
-    let certified = issuer.certify(&request.request, &wanted, SystemTime::now());
+    let ca = trust.fleets_issuer().await?;
+    let result = ca.certify(&request.request, &issue_request, SystemTime::now());
     let certificate_pem =
-        certified.map_err(|error| Failure::invalid("request", with_causes(&error)))?;
+        result.map_err(|error| Failure::invalid("request", with_causes(&error)))?;
     let admitted_by = Holder::from(&caller.identity.principal);
     let recorded = trust.issuing.record(&certificate_pem, &admitted_by);
     recorded.map_err(Failure::Internal)?;
@@ -70,7 +70,7 @@ pub(crate) async fn certify(
     }))
 }
 
-/// Revokes all certificates of a person. All other agents fetch the list.
+/// Revokes all certificates of a user. The other agents fetch the new CRL.
 pub(crate) async fn revoke(
     trust: &TrustApi,
     request: Request<v1::RevokePersonRequest>,
@@ -79,22 +79,22 @@ pub(crate) async fn revoke(
     let name: PersonName = required("name", &request.get_ref().name)?;
     note.about(name.to_string());
     trust.confirm_caller(caller(&request)?).await?;
-    let issuer = trust.fleets_issuer().await?;
+    let ca = trust.fleets_issuer().await?;
     let credentials = trust.revocations.credentials();
-    let earlier = credentials.lists_by_issuers();
-    let wanted = RevokeRequest {
+    let previous_crls = credentials.lists_by_issuers();
+    let revoke_request = RevokeRequest {
         serials: Vec::new(),
         holders: vec![Holder::Person(name)],
     };
-    let earlier = earlier.iter().map(AsRef::as_ref);
-    let list = issuer.revoke(earlier, &wanted, SystemTime::now());
+    let previous_crls = previous_crls.iter().map(AsRef::as_ref);
+    let list = ca.revoke(previous_crls, &revoke_request, SystemTime::now());
     let list = list.map_err(|error| Failure::Internal(with_causes(&error)))?;
-    // The loop that renews this node's certificate may not have seen it yet.
-    credentials.know_issuer(issuer);
+    // The renewal loop may not have registered this CA yet.
+    credentials.know_issuer(ca);
     Ok(Response::new(taken(trust, list.as_bytes()).await?))
 }
 
-/// Lists the admissions that all reachable nodes know, and names the nodes that may know more.
+/// Lists the admissions known to all reachable nodes, and names the nodes that could not be queried.
 pub(crate) async fn list_admissions(
     trust: &TrustApi,
     _: Request<v1::ListAdmissionsRequest>,
@@ -138,7 +138,7 @@ pub(crate) async fn fetch_admissions(
 
 impl TrustApi {
     async fn fleets_issuer(&self) -> Result<Issuer, Failure> {
-        let issuer = self.issuing.issuers.arriving().await;
-        issuer.ok_or_else(|| Failure::NoIssuer("the fleet has no intermediate CA".to_owned()))
+        let ca = self.issuing.issuers.arriving().await;
+        ca.ok_or_else(|| Failure::NoIssuer("the fleet has no intermediate CA".to_owned()))
     }
 }
