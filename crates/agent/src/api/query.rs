@@ -348,7 +348,7 @@ fn facts(view: &View, member: &Member) -> v1::NodePart {
     let held = report.held.get(&DocumentKind::Spec);
     let apply_error = match (&report.own_configuration, &report.apply) {
         (Some(local_config), _) if report.tries.is_some() => local_config.error.clone().unwrap_or_default(),
-        (Some(local_config), _) => format!("running a local configuration set by {}", local_config.author),
+        (Some(local_config), _) => format!("running a node-local configuration set by {}", local_config.author),
         (
             None,
             ApplyState::Failed {

@@ -63,7 +63,7 @@ fn only_one_concurrent_redemption_succeeds() {
     };
     let threads: Vec<_> = (0..16).map(redeem).collect();
     let results = threads.into_iter().filter_map(|thread| thread.join().ok());
-    assert_eq!(results.filter(|results| *results).count(), 1);
+    assert_eq!(results.filter(|succeeded| *succeeded).count(), 1);
 }
 
 #[test]

@@ -24,7 +24,7 @@ pub(crate) async fn certify(
     let role: Role = required("role", &request.role)?;
     let principal = Principal::Person { name, role };
     audit_note.about(principal.to_string());
-    // Among nodes, only this node may call: whoever holds its key on this machine is already root here.
+    // Other nodes are denied. This node is allowed, because a caller with its key is already root on this machine.
     if caller
         .identity
         .node_id()
