@@ -157,7 +157,8 @@ impl ListsCache {
             let written = file::make_directory(&self.dir)
                 .and_then(|()| file::write(&self.copy(list), text.as_bytes(), file::PRIVATE));
             if let Err(error) = written {
-                tracing::warn!(path = list.path, %error, "after a restart this list counts as it is then");
+                tracing::warn!(path = list.path, %error, "cannot save a copy of the address list; after a restart, the file will be used \
+                     without comparison to this version");
             }
             one.is_kept = true;
         }
@@ -318,16 +319,16 @@ fn files_of(spec: &Spec) -> BTreeSet<ListFile> {
 }
 
 fn mark_of(path: &str) -> Result<Mark, String> {
-    let found = fs::metadata(path).map_err(|error| format!("it cannot be read: {error}"))?;
+    let found = fs::metadata(path).map_err(|error| format!("the file cannot be read: {error}"))?;
     if !found.is_file() {
-        return Err("it is no file".to_owned());
+        return Err("not a regular file".to_owned());
     }
     let most = SpecFile::MAX_BYTES;
     if usize::try_from(found.size()).is_ok_and(|bytes| bytes <= most) {
         return Ok((found.mtime(), found.mtime_nsec(), found.size(), found.ino()));
     }
     Err(format!(
-        "it has {} bytes, and {most} are allowed",
+        "the file has {} bytes; the limit is {most}",
         found.size()
     ))
 }
@@ -339,7 +340,7 @@ fn is_fresh((seconds, ..): Mark) -> bool {
 }
 
 fn read(path: &str) -> Result<String, String> {
-    let content = fs::read(path).map_err(|error| format!("it cannot be read: {error}"))?;
+    let content = fs::read(path).map_err(|error| format!("the file cannot be read: {error}"))?;
     Ok(String::from_utf8_lossy(&content).into_owned())
 }
 

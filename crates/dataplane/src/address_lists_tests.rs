@@ -26,7 +26,7 @@ fn broken_file_keeps_the_old_list_across_restarts_until_approved() {
     };
     let held = |lists: &ListsCache| lists.troubles(None)[0].1.clone();
     let lists = ListsCache::new(home.path(), LockoutGuard::default);
-    assert_eq!(networks(&lists), None, "HAProxy says what is wrong");
+    assert_eq!(networks(&lists), None, "a missing list is left for HAProxy to report");
     write(&path, 40);
     assert_eq!((networks(&lists), held(&lists)), (Some(40), None));
     lists.keep(&spec);
@@ -38,7 +38,7 @@ fn broken_file_keeps_the_old_list_across_restarts_until_approved() {
     assert_eq!(networks(&lists), Some(40), "after a restart");
     fs::remove_file(&path).unwrap();
     lists.approve(false);
-    assert_eq!(networks(&lists), Some(40), "there is nothing to take");
+    assert_eq!(networks(&lists), Some(40), "a missing file cannot be approved");
     assert!(held(&lists).unwrap().contains("cannot be read"));
     write(&path, 0);
     assert_eq!(networks(&lists), Some(40));

@@ -83,7 +83,7 @@ impl Apart {
                 let provenance = &rollout.provenance;
                 let own = OwnConfiguration {
                     author: provenance.author.clone(),
-                    comment: "a change that is tried before the other nodes get it".to_owned(),
+                    comment: "canary of a rollout in progress".to_owned(),
                     since_ms: provenance.since_ms,
                     error,
                 };

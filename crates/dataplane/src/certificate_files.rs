@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 #[derive(Debug, thiserror::Error)]
 pub enum BringError {
     /// They cannot be opened.
-    #[error("the fleet's certificates cannot be read: {0}")]
+    #[error("cannot read the fleet's certificates: {0}")]
     Vault(#[from] VaultError),
     /// They cannot be written.
     #[error(transparent)]
@@ -50,7 +50,7 @@ impl CertificateFiles {
         match Bundle::stand_in() {
             Ok(bundle) => certificates.stand_in(bundle.pem().clone(), bundle.leaf().sha1.clone()),
             Err(error) => {
-                tracing::error!(%error, "binds have to wait for certificates that are ordered");
+                tracing::error!(%error, "cannot create a placeholder certificate; binds must wait until their ACME certificates are issued");
             }
         }
         Self {
@@ -135,7 +135,7 @@ fn take((name, pem): (&CertificateName, &Confidential)) -> Option<FleetCertifica
             sha1: bundle.leaf().sha1.clone(),
         }),
         Err(error) => {
-            tracing::error!(certificate = %name, %error, "a certificate of the fleet cannot be read and is left out");
+            tracing::error!(certificate = %name, %error, "skipping a fleet certificate that cannot be parsed");
             None
         }
     }

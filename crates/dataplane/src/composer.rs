@@ -261,7 +261,7 @@ impl Composer {
 
     fn refuse(&mut self, stamp: Stamp, reason: String) {
         let endpoints = stamp.revision;
-        tracing::error!(%endpoints, reason, "the endpoints are refused, and the ones before them stay");
+        tracing::error!(%endpoints, reason, "rejected the discovered endpoints; keeping the previous revision");
         self.refused.insert(stamp, reason);
     }
 

@@ -100,7 +100,7 @@ async fn endpoints_that_cannot_be_read_leave_those_before_them() {
     for composer in [&mut composer, &mut node.composer()] {
         assert!(composer.compose(&spec).is_ok());
         composer.accept();
-        assert_eq!(servers(composer), ["s1"], "also by an agent that starts");
+        assert_eq!(servers(composer), ["s1"], "a restarted agent must also fall back");
         assert!(error(composer).contains("version 9"), "{}", error(composer));
         let (found, _) = composer.endpoints();
         assert_eq!(found.unwrap().stamp, Some(good.stamp()));
@@ -123,7 +123,7 @@ async fn endpoints_that_haproxy_refuses_leave_those_before_them() {
     let bad = node.write_endpoints("s2", Some("nonsense")).await;
     for mut composer in [composer, node.composer()] {
         assert!(composer.compose(&spec).is_ok());
-        assert_eq!(servers(&composer), ["s2"], "it can be rendered");
+        assert_eq!(servers(&composer), ["s2"], "the bad endpoints still render");
         let refused = check(&node, &composer).await;
         assert!(
             composer

@@ -158,7 +158,7 @@ impl DataPlaneLoop {
     async fn restore(&mut self) {
         let at_ms = jiff::Timestamp::now().as_millisecond();
         let restored = self.proxy.restore_last().await;
-        self.note_restart(at_ms, restored, "HAProxy did not run");
+        self.note_restart(at_ms, restored, "HAProxy was not running");
     }
 
     /// Brings back what HAProxy had to do without when it was started again, where the newest spec does not.
@@ -168,7 +168,7 @@ impl DataPlaneLoop {
         self.note_restart(
             at_ms,
             completed,
-            "what HAProxy was started without is there again",
+            "resources that were missing at startup are available again",
         );
     }
 
@@ -180,7 +180,7 @@ impl DataPlaneLoop {
                 let error = with_causes(&error);
                 tracing::error!(
                     error,
-                    "what HAProxy ran last does not start, or not all of it"
+                    "cannot start HAProxy with all or part of its last configuration"
                 );
                 return;
             }
@@ -219,7 +219,7 @@ impl DataPlaneLoop {
             false => self.proxy.plan(&wanted.rendered).await,
         };
         let plan = match plan {
-            Ok(plan) if *self.asked.borrow() > self.heard => plan.into_reload("it was asked for"),
+            Ok(plan) if *self.asked.borrow() > self.heard => plan.into_reload("reload requested"),
             Ok(plan) => plan,
             Err(error) => return Some(self.refuse(revision, &with_causes(&error))),
         };
@@ -236,7 +236,7 @@ impl DataPlaneLoop {
                     .begin("wait: the last reload was a moment ago");
                 Some(Outcome::Deferred {
                     until,
-                    reason: "the last reload was a moment ago",
+                    reason: "waiting for the minimum interval between reloads",
                 })
             }
             _ => self.apply(revision, plan).await,
@@ -308,7 +308,7 @@ impl DataPlaneLoop {
         }
         Outcome::Deferred {
             until: since + KEY_PATIENCE + Duration::from_millis(1),
-            reason: "the key of the fleet's certificates is being asked for",
+            reason: "waiting for the certificate encryption key from other nodes",
         }
     }
 
@@ -426,10 +426,10 @@ impl DataPlaneLoop {
     async fn refresh_certificates(&mut self) {
         match self.proxy.refresh_certificates().await {
             Ok(names) if names.is_empty() => {}
-            Ok(names) => tracing::info!(certificates = names.join(", "), "replaced in what runs"),
+            Ok(names) => tracing::info!(certificates = names.join(", "), "updated certificates in the running HAProxy"),
             Err(error) => {
                 let error = with_causes(&error);
-                tracing::warn!(error, "certificates could not be replaced in what runs");
+                tracing::warn!(error, "cannot update certificates in the running HAProxy");
             }
         }
     }
@@ -554,10 +554,10 @@ pub fn log_restart(restart: &Restart) {
         revision,
         pid = restart.pid,
         took = ?restart.took,
-        "HAProxy runs again what it ran last"
+        "restarted HAProxy with its last configuration"
     );
     for missing in &restart.left_out {
-        tracing::error!(missing, "HAProxy serves without it, until it can be had");
+        tracing::error!(missing, "HAProxy is running without this resource until it becomes available");
     }
 }
 

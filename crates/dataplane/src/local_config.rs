@@ -136,7 +136,7 @@ impl LocalConfigStore {
             Err(error) => return Err(error),
         };
         if let Some(own) = own.as_ref().filter(|own| own.version != VERSION) {
-            let words = format!("it is of version {}, and {VERSION} is known", own.version);
+            let words = format!("unsupported format version {} (expected {VERSION})", own.version);
             return Err(io::Error::other(words));
         }
         Ok(Self {

@@ -48,7 +48,7 @@ impl LockoutGuard {
             .iter()
             .find(|caller| network.contains(caller.to_canonical()));
         too_wide(network, WIDEST_BLOCK)
-            .or_else(|| caller.map(|caller| format!("you come from {caller}")))
+            .or_else(|| caller.map(|caller| format!("you are connecting from {caller}")))
             .or_else(|| self.protected(network))
     }
 
@@ -85,7 +85,7 @@ impl LockoutGuard {
             || network.contains(Ipv4Addr::LOCALHOST.into())
             || network.contains(Ipv6Addr::LOCALHOST.into())
         {
-            return Some("programs on the load balancers themselves connect from it".to_owned());
+            return Some("programs on the load balancers themselves connect from this address".to_owned());
         }
         let (frontend, proxy) = self
             .trusted
@@ -120,7 +120,7 @@ mod tests {
         let callers = ["198.51.100.9".parse().unwrap()];
         let objection = |text: &str| guard().objection_to_block(text.parse().unwrap(), &callers);
         for (network, reason) in [
-            ("198.51.100.0/24", "you come from 198.51.100.9"),
+            ("198.51.100.0/24", "you are connecting from 198.51.100.9"),
             ("192.0.2.11", "load balancer lb1"),
             ("::ffff:192.0.2.11", "load balancer lb1"),
             ("127.0.0.0/8", "load balancers themselves"),
