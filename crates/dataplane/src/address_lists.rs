@@ -1,8 +1,9 @@
-//! Address lists that the spec names by a path on this node, usually written by a program that downloads a feed.
+//! Address lists that the spec references by a local path, usually written by a program that downloads a feed.
 //!
-//! HAProxy gets a converted copy, which also survives restarts. A failed download must not let everybody in, so a deny list that is
-//! missing, empty or has lost most of its networks is held back until an operator reloads the node. An allow list may shrink, but is
-//! held back if a line is invalid. Lists in the spec's `files` are guarded by `hafleet-changes`, which reports rejections here.
+//! HAProxy reads a converted copy, which also survives restarts. A failed download must not admit every client, so a
+//! deny list that is missing, empty or has lost most of its networks is held back until an operator reloads the node.
+//! An allow list may shrink, but is held back if a line is invalid. Lists in the spec's `files` are guarded by
+//! `hafleet-changes`, which reports rejections here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -20,15 +21,15 @@ use tokio::time::Instant;
 
 use crate::lockout::LockoutGuard;
 
-/// A file that was changed so recently may still be being written.
+/// A file that was modified more recently than this may still be being written.
 const SETTLED: Duration = Duration::from_secs(2);
-/// Of a list that was refused nobody need be told who has not tried again for so long. Feeds are asked daily or more often.
+/// How long a rejected update is reported unless it is retried. Feeds are polled at least daily.
 const REMEMBERED: Duration = Duration::from_secs(25 * 3_600);
 
-/// The lists that a spec names by paths on this node, as HAProxy gets them.
+/// The converted content of each list that a spec references by a local path.
 pub(crate) type Lists = BTreeMap<ListFile, Arc<str>>;
 
-/// A list on this node, and its use.
+/// The path of a local list, and whether it denies or allows clients.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ListFile {
     path: String,
@@ -50,10 +51,10 @@ impl ListFile {
 /// Builds the guard from the current members and spec.
 type MakeGuard = dyn Fn() -> LockoutGuard + Send + Sync;
 
-/// Follows lists. Cheap to clone; all clones are one.
+/// The last accepted version of each address list. Clones share the same state.
 #[derive(Clone)]
 pub struct ListsCache {
-    /// Where they are kept for the next start.
+    /// The directory in which converted copies persist across restarts.
     dir: Arc<Path>,
     guard: Arc<MakeGuard>,
     state: Arc<Mutex<State>>,
@@ -62,44 +63,44 @@ pub struct ListsCache {
 #[derive(Default)]
 struct State {
     files: BTreeMap<ListFile, Followed>,
-    /// Lists of the spec of which a newer one was refused, by their names.
+    /// Rejected updates of lists in the spec's `files`, by file name.
     refused: BTreeMap<String, Refused>,
 }
 
-/// A list of the spec that stayed as it was.
+/// A rejected update of a list in the spec's `files`.
 struct Refused {
     at: Instant,
     why: String,
-    /// What it was then, and still is.
+    /// The content that remained in effect. The rejection is obsolete once the spec has different content.
     text: Arc<str>,
 }
 
-/// A file of this node.
+/// The state of one local list file.
 #[derive(Default)]
 struct Followed {
-    /// What HAProxy gets of it; none before there was anything.
+    /// The converted content for HAProxy, or `None` until a version has been accepted.
     text: Option<Arc<str>>,
     /// The digest of the file, while it is unchanged since an agent before 0.4.0 read it differently.
     read_by_old_agent: Option<Digest>,
-    /// What the file was when it was last read, or why it could not be.
+    /// The file's fingerprint at the last read, or the error from that attempt.
     seen: Option<Result<Mark, String>>,
-    /// The text is kept for the next start.
+    /// Whether `text` has been written to disk.
     is_kept: bool,
-    /// A person wants the file as it is.
+    /// Whether an operator has approved the file even though it has shrunk.
     is_approved: bool,
-    /// An operator has approved the lockout entries too, with `node reload --force-lists`.
+    /// Whether an operator has also approved the lockout entries, with `node reload --force-lists`.
     is_forced: bool,
-    /// Why the newest is not taken.
+    /// The reason why the latest version is held back.
     held: Option<String>,
-    /// Which lines are none.
+    /// A description of the invalid, skipped or dangerous lines.
     faults: Option<String>,
 }
 
-/// What tells one content of a file from the next.
+/// A file's modification time (seconds and nanoseconds), size and inode, used to detect changes.
 type Mark = (i64, i64, u64, u64);
 
 impl ListsCache {
-    /// With what was kept in `data_dir` when this node's agent ran before.
+    /// Creates a cache that persists its copies under `data_dir`, where it also finds those of earlier runs.
     pub(crate) fn new(
         data_dir: &Path,
         guard: impl Fn() -> LockoutGuard + Send + Sync + 'static,
@@ -116,7 +117,8 @@ impl ListsCache {
         (self.guard)()
     }
 
-    /// Those that `spec` names. One that never could be read is not among them: HAProxy says what is wrong with it.
+    /// Returns the lists that `spec` references. A list that has never been readable is omitted, so that HAProxy
+    /// reports the error.
     pub(crate) fn current(&self, spec: &Spec) -> Lists {
         let mut state = self.state.lock();
         let lists = files_of(spec).into_iter().filter_map(|list| {
@@ -132,7 +134,7 @@ impl ListsCache {
     pub(crate) fn bring(&self, spec: &mut Spec) {
         for (list, text) in self.current(spec) {
             let name = list.name();
-            for access in spec.frontends.iter_mut().flat_map(|one| &mut one.access) {
+            for access in spec.frontends.iter_mut().flat_map(|frontend| &mut frontend.access) {
                 let field = match list.is_deny_list {
                     true => &mut access.deny_file,
                     false => &mut access.allow_file,
@@ -145,27 +147,27 @@ impl ListsCache {
         }
     }
 
-    /// HAProxy runs `spec`: its lists are kept for the next start, and no others.
+    /// Persists the lists of `spec` for the next start and deletes all other copies. Called once HAProxy runs `spec`.
     pub fn keep(&self, spec: &Spec) {
-        let wanted = files_of(spec);
+        let referenced = files_of(spec);
         let mut state = self.state.lock();
-        state.files.retain(|list, _| wanted.contains(list));
-        for (list, one) in &mut state.files {
-            let Some(text) = one.text.as_ref().filter(|_| !one.is_kept) else {
+        state.files.retain(|list, _| referenced.contains(list));
+        for (list, tracked) in &mut state.files {
+            let Some(text) = tracked.text.as_ref().filter(|_| !tracked.is_kept) else {
                 continue;
             };
-            let written = file::make_directory(&self.dir)
+            let result = file::make_directory(&self.dir)
                 .and_then(|()| file::write(&self.copy(list), text.as_bytes(), file::PRIVATE));
-            if let Err(error) = written {
+            if let Err(error) = result {
                 tracing::warn!(path = list.path, %error, "cannot save a copy of the address list; after a restart, the file will be used \
                      without comparison to this version");
             }
-            one.is_kept = true;
+            tracked.is_kept = true;
         }
-        let kept: BTreeSet<_> = wanted.iter().map(|list| self.copy(list)).collect();
+        let copies: BTreeSet<_> = referenced.iter().map(|list| self.copy(list)).collect();
         let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
-        let others = entries.map(|entry| entry.path());
-        for path in others.filter(|path| !kept.contains(path)) {
+        let paths = entries.map(|entry| entry.path());
+        for path in paths.filter(|path| !copies.contains(path)) {
             let _ = file::remove(&path);
         }
     }
@@ -182,36 +184,37 @@ impl ListsCache {
         }
     }
 
-    /// The list `name` of the spec was to be replaced, and stays what it is: `text`.
-    pub fn refuse(&self, name: &str, why: String, text: Arc<str>) {
-        let at = Instant::now();
-        let refused = Refused { at, why, text };
-        self.state.lock().refused.insert(name.to_owned(), refused);
+    /// Records that an update of the spec's list `name` was rejected, and that `text` remains in effect.
+    pub fn refuse(&self, name: &str, reason: String, text: Arc<str>) {
+        let rejected_at = Instant::now();
+        let rejection = Refused { at: rejected_at, why: reason, text };
+        self.state.lock().refused.insert(name.to_owned(), rejection);
     }
 
-    /// What somebody should know of lists while the fleet has `spec`: `FILE: why`, of the first of each kind.
+    /// Returns the node conditions for held-back lists and for bad lines. Each is `FILE: reason` for the first affected
+    /// list.
     pub fn troubles(&self, spec: Option<&Spec>) -> [(MachineTrouble, Option<String>); 2] {
         let mut state = self.state.lock();
         for (list, file) in &mut state.files {
             file.refresh(list, &*self.guard);
         }
-        state.refused.retain(|name, refused| {
-            let now = spec.and_then(|spec| spec.files.get(name)?.text());
-            now == Some(&refused.text) && refused.at.elapsed() < REMEMBERED
+        state.refused.retain(|name, rejection| {
+            let current_text = spec.and_then(|spec| spec.files.get(name)?.text());
+            current_text == Some(&rejection.text) && rejection.at.elapsed() < REMEMBERED
         });
-        let of_files = |words: fn(&Followed) -> Option<&String>| {
-            let mut told = state.files.iter();
-            told.find_map(|(list, file)| Some(format!("{}: {}", list.path, words(file)?)))
+        let first_message = |message_of: fn(&Followed) -> Option<&String>| {
+            let mut files = state.files.iter();
+            files.find_map(|(list, file)| Some(format!("{}: {}", list.path, message_of(file)?)))
         };
-        let refused = || {
-            let (name, refused) = state.refused.first_key_value()?;
-            Some(format!("{name}: {}", refused.why))
+        let first_rejection = || {
+            let (name, rejection) = state.refused.first_key_value()?;
+            Some(format!("{name}: {}", rejection.why))
         };
-        let held = of_files(|file| file.held.as_ref());
-        let faults = of_files(|file| file.faults.as_ref());
+        let hold_reason = first_message(|file| file.held.as_ref());
+        let line_errors = first_message(|file| file.faults.as_ref());
         [
-            (MachineTrouble::Lists, held.or_else(refused)),
-            (MachineTrouble::Lines, faults),
+            (MachineTrouble::Lists, hold_reason.or_else(first_rejection)),
+            (MachineTrouble::Lines, line_errors),
         ]
     }
 
@@ -221,7 +224,7 @@ impl ListsCache {
 }
 
 impl Followed {
-    /// With what an earlier run of the agent has kept at `copy`.
+    /// Loads the copy that an earlier run of the agent persisted, if there is one.
     fn kept(copy: &Path) -> Self {
         let Ok(text) = fs::read_to_string(copy) else {
             return Self::default();
@@ -235,23 +238,23 @@ impl Followed {
 
     /// Reads the file again if it has changed, and accepts it unless it looks broken.
     fn refresh(&mut self, list: &ListFile, guard: &MakeGuard) {
-        let found = mark_of(&list.path);
-        if self.seen.as_ref() == Some(&found) {
+        let fingerprint = mark_of(&list.path);
+        if self.seen.as_ref() == Some(&fingerprint) {
             return;
         }
-        if self.text.is_some() && found.as_ref().is_ok_and(|mark| is_fresh(*mark)) {
+        if self.text.is_some() && fingerprint.as_ref().is_ok_and(|mark| is_fresh(*mark)) {
             return;
         }
-        let content = found.clone().and_then(|_| read(&list.path));
+        let content = fingerprint.clone().and_then(|_| read(&list.path));
         let accepted = content.and_then(|content| match list.is_deny_list {
             true => self.deny_list(&content, &guard()),
             false => Ok(NetworkList::convert(&content)?.unwrap_or(content)),
         });
-        self.seen = Some(found);
+        self.seen = Some(fingerprint);
         (self.is_approved, self.is_forced) = (false, false);
         match accepted {
             // Without a previous list there is nothing to keep.
-            Err(why) => self.held = self.text.is_some().then_some(why),
+            Err(reason) => self.held = self.text.is_some().then_some(reason),
             Ok(text) => {
                 self.held = None;
                 self.is_kept &= self.text.as_deref() == Some(&text);
@@ -260,7 +263,7 @@ impl Followed {
         }
     }
 
-    /// Converts the `content` of a deny list, or returns why the previous list stays.
+    /// Converts the `content` of a deny list, or returns the reason for keeping the previous version.
     fn deny_list(&mut self, content: &str, guard: &LockoutGuard) -> Result<String, String> {
         let Some(previous) = self.text.clone() else {
             // A list that was just added to the spec is applied in full, as the spec's own lists are.
@@ -278,15 +281,16 @@ impl Followed {
             );
             return Ok(previous.as_ref().to_owned());
         }
-        let before = NetworkList::first_words(&previous).count();
-        if let Some(objection) = list.objection(before).filter(|_| !self.is_approved) {
+        let previous_count = NetworkList::first_words(&previous).count();
+        if let Some(objection) = list.objection(previous_count).filter(|_| !self.is_approved) {
             return Err(objection);
         }
         self.faults = list.problems();
         Ok(list.text)
     }
 
-    /// Returns whether `previous` is what 0.3.0 made of this very `content`, and `parsed` would deny other clients.
+    /// Returns whether `previous` is 0.3.0's conversion of this same `content`, and `parsed` would deny different
+    /// clients.
     fn is_unchanged_since_upgrade(
         &mut self,
         content: &str,
@@ -305,7 +309,8 @@ impl Followed {
     }
 }
 
-/// Returns the lists that `spec` names by paths. A template has its own way to name files.
+/// Returns the lists that `spec` references by absolute path. Templates are skipped, because they reference files
+/// differently.
 fn files_of(spec: &Spec) -> BTreeSet<ListFile> {
     let frontends = spec.frontends.iter().filter(|_| spec.template.is_none());
     let rules = frontends.flat_map(|frontend| &frontend.access);
@@ -319,23 +324,23 @@ fn files_of(spec: &Spec) -> BTreeSet<ListFile> {
 }
 
 fn mark_of(path: &str) -> Result<Mark, String> {
-    let found = fs::metadata(path).map_err(|error| format!("the file cannot be read: {error}"))?;
-    if !found.is_file() {
+    let metadata = fs::metadata(path).map_err(|error| format!("the file cannot be read: {error}"))?;
+    if !metadata.is_file() {
         return Err("not a regular file".to_owned());
     }
-    let most = SpecFile::MAX_BYTES;
-    if usize::try_from(found.size()).is_ok_and(|bytes| bytes <= most) {
-        return Ok((found.mtime(), found.mtime_nsec(), found.size(), found.ino()));
+    let max_bytes = SpecFile::MAX_BYTES;
+    if usize::try_from(metadata.size()).is_ok_and(|bytes| bytes <= max_bytes) {
+        return Ok((metadata.mtime(), metadata.mtime_nsec(), metadata.size(), metadata.ino()));
     }
     Err(format!(
-        "the file has {} bytes; the limit is {most}",
-        found.size()
+        "the file has {} bytes; the limit is {max_bytes}",
+        metadata.size()
     ))
 }
 
 fn is_fresh((seconds, ..): Mark) -> bool {
-    let then = u64::try_from(seconds).unwrap_or_default();
-    let age = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH + Duration::from_secs(then));
+    let mtime_secs = u64::try_from(seconds).unwrap_or_default();
+    let age = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH + Duration::from_secs(mtime_secs));
     age.is_ok_and(|age| age < SETTLED)
 }
 

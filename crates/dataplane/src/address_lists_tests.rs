@@ -7,8 +7,8 @@ fn write(path: &Path, networks: u8) {
     let lines = (0..networks).map(|last| format!("192.0.2.{last}\n"));
     fs::write(path, lines.collect::<String>()).unwrap();
     let file = fs::File::options().write(true).open(path).unwrap();
-    let then = SystemTime::now() - Duration::from_secs(60 + u64::from(networks));
-    file.set_modified(then).unwrap();
+    let mtime = SystemTime::now() - Duration::from_secs(60 + u64::from(networks));
+    file.set_modified(mtime).unwrap();
 }
 
 #[test]
@@ -24,37 +24,37 @@ fn broken_file_keeps_the_old_list_across_restarts_until_approved() {
         let current = lists.current(&spec);
         current.values().next().map(|text| text.lines().count())
     };
-    let held = |lists: &ListsCache| lists.troubles(None)[0].1.clone();
+    let hold_reason = |lists: &ListsCache| lists.troubles(None)[0].1.clone();
     let lists = ListsCache::new(home.path(), LockoutGuard::default);
     assert_eq!(networks(&lists), None, "a missing list is left for HAProxy to report");
     write(&path, 40);
-    assert_eq!((networks(&lists), held(&lists)), (Some(40), None));
+    assert_eq!((networks(&lists), hold_reason(&lists)), (Some(40), None));
     lists.keep(&spec);
     write(&path, 3);
     assert_eq!(networks(&lists), Some(40));
-    assert!(held(&lists).unwrap().contains("has 3 networks, and had 40"));
+    assert!(hold_reason(&lists).unwrap().contains("has 3 networks, and had 40"));
 
     let lists = ListsCache::new(home.path(), LockoutGuard::default);
     assert_eq!(networks(&lists), Some(40), "after a restart");
     fs::remove_file(&path).unwrap();
     lists.approve(false);
     assert_eq!(networks(&lists), Some(40), "a missing file cannot be approved");
-    assert!(held(&lists).unwrap().contains("cannot be read"));
+    assert!(hold_reason(&lists).unwrap().contains("cannot be read"));
     write(&path, 0);
     assert_eq!(networks(&lists), Some(40));
     lists.approve(false);
-    assert_eq!((networks(&lists), held(&lists)), (Some(0), None));
+    assert_eq!((networks(&lists), hold_reason(&lists)), (Some(0), None));
 
-    let mut brought = spec.clone();
-    lists.bring(&mut brought);
-    let name = brought.frontends[0].access[0].deny_file.clone().unwrap();
-    assert!(brought.files.contains_key(&name) && !name.contains('/'));
+    let mut embedded = spec.clone();
+    lists.bring(&mut embedded);
+    let name = embedded.frontends[0].access[0].deny_file.clone().unwrap();
+    assert!(embedded.files.contains_key(&name) && !name.contains('/'));
     lists.keep(&Spec::default());
-    let left = fs::read_dir(home.path().join("lists")).unwrap();
-    assert_eq!(left.count(), 0);
+    let remaining = fs::read_dir(home.path().join("lists")).unwrap();
+    assert_eq!(remaining.count(), 0);
 }
 
-/// A node with a spec that names one list in `field`.
+/// A node whose spec references one local list.
 struct Node {
     home: tempfile::TempDir,
     spec: Spec,
@@ -82,11 +82,11 @@ impl Node {
         fs::write(&path, content).unwrap();
         self.writes += 1;
         let file = fs::File::options().write(true).open(path).unwrap();
-        let then = SystemTime::now() - Duration::from_secs(100 - self.writes);
-        file.set_modified(then).unwrap();
+        let mtime = SystemTime::now() - Duration::from_secs(100 - self.writes);
+        file.set_modified(mtime).unwrap();
     }
 
-    /// Returns what HAProxy gets.
+    /// Simulates an apply, and returns the list that HAProxy would read.
     fn apply(&self) -> String {
         let current = self.lists.current(&self.spec);
         self.lists.keep(&self.spec);
@@ -98,8 +98,8 @@ impl Node {
     }
 
     fn problems(&self) -> String {
-        let troubles = self.lists.troubles(None).into_iter();
-        troubles.filter_map(|(_, text)| text).collect()
+        let conditions = self.lists.troubles(None).into_iter();
+        conditions.filter_map(|(_, text)| text).collect()
     }
 }
 
@@ -124,7 +124,7 @@ fn new_lockout_entry_is_skipped_until_forced() {
 #[test]
 fn upgrade_keeps_the_denied_addresses() {
     let mut node = Node::new("deny_file");
-    // What 0.3.0 kept of the file below.
+    // The copy that 0.3.0 persisted for the file below.
     let before = "192.0.2.8\n0.0.0.0/0\n";
     node.write(before);
     node.apply();

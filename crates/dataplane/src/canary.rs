@@ -1,4 +1,4 @@
-//! The spec that some nodes run before the others, as this node has it ([`hafleet_model::rollout`]).
+//! Builds and reports the candidate spec that this node runs as a canary (see [`hafleet_model::rollout`]).
 
 use std::sync::Arc;
 
@@ -11,12 +11,12 @@ use crate::local_config::LocalConfig;
 use crate::renderer::Renderer;
 
 impl Renderer {
-    /// The candidate that this node runs in place of `spec`, in the form of a document, which none is. `last` is the one before, which
-    /// is mostly the same.
+    /// Returns the candidate that this node must run instead of `spec`, as a synthetic document that is never stored or
+    /// replicated. Reuses `cached`, the previous result, if the candidate has not changed.
     pub(crate) fn candidate(
         &self,
         spec: &Document,
-        last: Option<&Arc<Document>>,
+        cached: Option<&Arc<Document>>,
     ) -> Option<(Arc<Document>, Arc<Rollout>)> {
         let stored = self.fleet.overrides.newest();
         let node = &self.inspector.node().id;
@@ -26,8 +26,8 @@ impl Renderer {
             return None;
         };
         let rollout = stored.value.rollout.clone()?;
-        if let Some(last) = last.filter(|last| last.stamp().digest == change.makes) {
-            return Some((Arc::clone(last), rollout));
+        if let Some(cached) = cached.filter(|cached| cached.stamp().digest == change.makes) {
+            return Some((Arc::clone(cached), rollout));
         }
         let files = self.fleet.overrides.document();
         let provenance = &rollout.provenance;
@@ -56,39 +56,39 @@ impl Renderer {
     }
 }
 
-/// Why this node runs something else than the fleet's spec.
+/// The reason why this node does not run the fleet's spec.
 #[derive(Debug, Clone)]
 pub(crate) enum Apart {
-    /// It has a configuration of its own.
+    /// The node has a local configuration.
     Own(Arc<LocalConfig>),
-    /// It is one of those that run a candidate: the one with this digest.
+    /// The node is a canary for the candidate with this digest.
     Tries(Digest, Arc<Rollout>),
 }
 
 impl Apart {
-    /// What others are told of it, where bringing HAProxy to it had this `outcome`. `runs` is the candidate that HAProxy runs. Agents
-    /// that know no candidates are told of a configuration of the node's own.
+    /// Builds the gossip report for an apply that ended with `outcome`. `running_candidate` is the candidate that
+    /// HAProxy runs. A canary also reports a local configuration, for older agents that do not support rollouts.
     pub(crate) fn report(
         &self,
         outcome: &Outcome,
-        runs: Option<Digest>,
+        running_candidate: Option<Digest>,
     ) -> (OwnConfiguration, Option<Tries>) {
         let error = match outcome {
             Outcome::Failed(error) => Some(error.clone()),
             _ => None,
         };
         match self {
-            Self::Own(own) => (own.report(error), None),
+            Self::Own(local_config) => (local_config.report(error), None),
             Self::Tries(spec, rollout) => {
                 let provenance = &rollout.provenance;
-                let own = OwnConfiguration {
+                let local_config = OwnConfiguration {
                     author: provenance.author.clone(),
                     comment: "canary of a rollout in progress".to_owned(),
                     since_ms: provenance.since_ms,
                     error,
                 };
-                let runs = runs == Some(*spec);
-                (own, Some(Tries { spec: *spec, runs }))
+                let is_running = running_candidate == Some(*spec);
+                (local_config, Some(Tries { spec: *spec, runs: is_running }))
             }
         }
     }

@@ -1,7 +1,7 @@
-//! The fleet's certificates on this node: from the newest secrets document to files that HAProxy reads.
+//! Writes the certificates in the latest secrets document to files that HAProxy reads.
 //!
-//! Both the loop that drives HAProxy and the API bring them up to date, each before it renders, so that whoever was told
-//! that a certificate is stored can use it in a spec at once.
+//! Both the control loop and the API sync the files before they render, so a spec can use a certificate as soon as its
+//! upload has been acknowledged.
 
 use std::sync::Arc;
 
@@ -12,25 +12,24 @@ use hafleet_model::{Document, Secrets, Stamp};
 use hafleet_state::{SecretStore, Vault, VaultError};
 use parking_lot::Mutex;
 
-/// Why the files are not what the newest secrets say.
+/// A failure to sync the certificate files with the latest secrets.
 #[derive(Debug, thiserror::Error)]
 pub enum BringError {
-    /// They cannot be opened.
+    /// The secrets cannot be decrypted or parsed.
     #[error("cannot read the fleet's certificates: {0}")]
     Vault(#[from] VaultError),
-    /// They cannot be written.
     #[error(transparent)]
     File(#[from] FileError),
 }
 
 impl BringError {
-    /// Whether all that lacks is a key, which other nodes have.
+    /// Returns whether the only problem is a missing decryption key, which other nodes can provide.
     pub(crate) fn lacks_key(&self) -> bool {
         matches!(self, Self::Vault(error) if error.lacks_key())
     }
 }
 
-/// Keeps the files of the fleet's certificates as the newest secrets say. Cheap to clone; all clones are one.
+/// Keeps the certificate files in sync with the latest secrets. Clones share the same state.
 #[derive(Clone)]
 pub struct CertificateFiles {
     secrets: SecretStore,
@@ -38,7 +37,7 @@ pub struct CertificateFiles {
     last: Arc<Mutex<Option<Taken>>>,
 }
 
-/// A revision of the secrets, taken apart.
+/// The parsed content of one revision of the secrets.
 struct Taken {
     stamp: Stamp,
     certificates: Vec<FleetCertificate>,
@@ -60,42 +59,42 @@ impl CertificateFiles {
         }
     }
 
-    /// Brings the files to the newest secrets, and puts back those that somebody changed. Returns the revision whose
-    /// certificates are held now; none before the first.
+    /// Syncs the files with the latest secrets, and restores any that were modified externally. Returns the revision ID
+    /// of those secrets, or `None` if the fleet has none yet.
     ///
     /// # Errors
-    /// Why not; what was held before is held still.
+    /// Fails if the secrets cannot be read or the files cannot be written. The previous certificates remain in place.
     pub(crate) fn bring(&self) -> Result<Option<Stamp>, BringError> {
-        // The newest is read under the lock, so that nobody puts an older one in its place.
-        let mut last = self.last.lock();
+        // Read the latest document under the lock, so that a concurrent call cannot overwrite it with an older one.
+        let mut cache = self.last.lock();
         let Some(document) = self.secrets.document() else {
             return Ok(None);
         };
-        let is_same = |taken: &Taken| taken.stamp == document.stamp();
-        if !last.as_ref().is_some_and(is_same) {
+        let is_current = |parsed: &Taken| parsed.stamp == document.stamp();
+        if !cache.as_ref().is_some_and(is_current) {
             let secrets = self.secrets.read(&document)?;
-            let before = last.take().map(|taken| taken.certificates);
-            let certificates = take_all(&secrets, &before.unwrap_or_default());
-            *last = Some(Taken {
+            let previous = cache.take().map(|parsed| parsed.certificates);
+            let certificates = take_all(&secrets, &previous.unwrap_or_default());
+            *cache = Some(Taken {
                 stamp: document.stamp(),
                 certificates,
                 thumbprint: thumbprint(&secrets),
             });
         }
-        let proof = last.as_ref().and_then(|taken| taken.thumbprint.as_deref());
-        self.certificates.prove_by(proof);
-        let taken = last.as_ref().map(|taken| taken.certificates.clone());
-        let held = self.certificates.hold(taken.unwrap_or_default());
-        held?;
+        let account_thumbprint = cache.as_ref().and_then(|parsed| parsed.thumbprint.as_deref());
+        self.certificates.prove_by(account_thumbprint);
+        let parsed = cache.as_ref().map(|parsed| parsed.certificates.clone());
+        let result = self.certificates.hold(parsed.unwrap_or_default());
+        result?;
         Ok(Some(document.stamp()))
     }
 }
 
-/// Brings files to what stands in `document`, without a fleet: for an HAProxy that is to start before the agent has met
-/// anybody.
+/// Writes the certificates in `document` without a running cluster, so that HAProxy can start before the agent has
+/// contacted any peer.
 ///
 /// # Errors
-/// When it cannot be opened, or the files cannot be written.
+/// Fails if the document cannot be decrypted or the files cannot be written.
 pub fn hold_certificates(
     document: Option<&Document>,
     vault: &Vault,
@@ -107,26 +106,26 @@ pub fn hold_certificates(
     Ok(())
 }
 
-/// What the fleet's key for issuers of certificates is called in their proofs.
+/// Returns the thumbprint of the fleet's ACME account key, which is part of every challenge response.
 fn thumbprint(secrets: &Secrets) -> Option<String> {
     secrets.acme().map(|account| account.thumbprint.clone())
 }
 
-/// All certificates of `secrets`, in the order of their names. Those that are as `before`, which is in that order too, are
-/// not read again.
-fn take_all(secrets: &Secrets, before: &[FleetCertificate]) -> Vec<FleetCertificate> {
-    let known = |name: &CertificateName, pem: &Confidential| {
-        let at = before.binary_search_by(|known| known.name.cmp(name));
-        let known = &before[at.ok()?];
-        (known.pem == *pem).then(|| known.clone())
+/// Parses all certificates in `secrets`, sorted by name. Unchanged entries are reused from `previous`, which must also
+/// be sorted.
+fn take_all(secrets: &Secrets, previous: &[FleetCertificate]) -> Vec<FleetCertificate> {
+    let reuse = |name: &CertificateName, pem: &Confidential| {
+        let index = previous.binary_search_by(|cached| cached.name.cmp(name));
+        let cached = &previous[index.ok()?];
+        (cached.pem == *pem).then(|| cached.clone())
     };
-    let all = secrets.iter();
-    all.filter_map(|(name, pem)| known(name, pem).or_else(|| take((name, pem))))
+    let entries = secrets.iter();
+    entries.filter_map(|(name, pem)| reuse(name, pem).or_else(|| take((name, pem))))
         .collect()
 }
 
-/// A certificate with what HAProxy calls it. One that cannot be read was written by another version; the others are
-/// not to suffer for it.
+/// Parses a certificate and computes the SHA-1 fingerprint by which HAProxy identifies it. An unparsable certificate
+/// was written by another version, and is skipped so that it does not affect the others.
 fn take((name, pem): (&CertificateName, &Confidential)) -> Option<FleetCertificate> {
     match Bundle::read([pem.expose()]) {
         Ok(bundle) => Some(FleetCertificate {

@@ -1,8 +1,7 @@
-//! What this node's HAProxy should run: the fleet's spec with what discovery found, the certificates that both name, and
-//! what operators ask of servers by hand.
+//! Computes the desired HAProxy configuration from the spec, discovered endpoints, certificates and overrides.
 //!
-//! The spec is people's and counts as written. The endpoints are found, and must never be what stops a node: those that
-//! HAProxy cannot have are refused, and the ones before them are taken.
+//! The spec is written by users and is applied as is. Endpoints come from discovery and must never block a node: if
+//! HAProxy cannot use a revision of the endpoints, the composer rejects it and falls back to an earlier one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,69 +23,63 @@ use crate::renderer::Renderer;
 use crate::resolver::Names;
 use crate::server_overrides::{Asked, ServerOverrides};
 
-/// How many revisions of the endpoints are tried at most before the node stays with what it runs.
+/// The number of endpoints revisions that may be rejected before the node stops falling back and keeps its running
+/// configuration.
 const MAX_REFUSED: usize = 4;
 
-/// The configuration that a node should have.
+/// A rendered configuration with all of its inputs, which are compared to avoid rendering it again.
 pub(crate) struct Wanted {
-    /// The spec's revision.
     stamp: Stamp,
-    /// The secrets whose certificates it names.
     secrets: Option<Stamp>,
-    /// The endpoints whose servers it has.
     found: Found,
-    /// What was known of places.
+    /// The agent ports and resolved host names.
     known: Known,
-    /// How many load balancers share its limits; none where it has none to share.
+    /// The number of load balancers that share fleet-wide limits, or `None` if the spec has no such limits.
     among: Option<u32>,
-    /// The lists of this node that it names.
     lists: Lists,
-    /// What is asked of its servers by hand.
     overrides: ServerOverrides,
-    /// Those that somebody had taken out of service before there was an agent.
+    /// Server states that an operator set manually before the agent took over HAProxy.
     by_hand: BTreeMap<String, AdminState>,
-    /// For which machine and version of HAProxy it is.
+    /// The machine and HAProxy version that the configuration targets.
     machine: Machine,
-    /// What HAProxy gets.
     pub(crate) rendered: Rendered,
 }
 
-/// Why there is no configuration, in words.
+/// The reason why no configuration could be composed.
 pub(crate) enum Fault {
-    /// It cannot be.
+    /// The inputs cannot be read or rendered.
     Refused(String),
-    /// It cannot be yet: a key lacks, and other nodes are asked for it.
+    /// The key that decrypts the secrets is still being requested from other nodes.
     LacksKey(String),
 }
 
 impl From<BringError> for Fault {
     fn from(error: BringError) -> Self {
-        let words = with_causes(&error);
+        let message = with_causes(&error);
         match error.lacks_key() {
-            true => Self::LacksKey(words),
-            false => Self::Refused(words),
+            true => Self::LacksKey(message),
+            false => Self::Refused(message),
         }
     }
 }
 
-/// Puts spec, endpoints, certificates and overrides together, anew only when one of them is another.
+/// Combines the spec, endpoints, certificates and overrides, and renders again only when an input has changed.
 pub(crate) struct Composer {
     renderer: Renderer,
     spec: Option<Arc<LoadedSpec>>,
     wanted: Option<Wanted>,
-    /// The endpoints that HAProxy has, as far as this agent knows.
+    /// The endpoints that were last applied successfully.
     good: Option<Found>,
-    /// The newest spec, secrets and endpoints of the last attempt.
+    /// The revision IDs of the latest spec, secrets and endpoints at the last attempt.
     parts: Option<(Stamp, Option<Stamp>, Option<Stamp>)>,
-    /// Endpoints that HAProxy cannot have together with those, and why.
+    /// The endpoints revisions that HAProxy cannot use with those inputs, each with the reason.
     refused: BTreeMap<Stamp, String>,
-    /// Why the newest endpoints cannot be read.
+    /// The reason why the latest endpoints cannot be parsed.
     problem: Option<String>,
-    /// What is known of places, as of the last attempt.
+    /// The agent ports and resolved host names at the last attempt.
     known: Known,
-    /// What is asked of servers by hand.
     asked: Asked,
-    /// The revision of the overrides that HAProxy has.
+    /// The revision of the overrides that was last applied successfully.
     applied_overrides: Option<Revision>,
 }
 
@@ -106,105 +99,105 @@ impl Composer {
         }
     }
 
-    /// Changes whenever another node has given a key of certificates.
+    /// Subscribes to encryption keys received from other nodes.
     pub(crate) fn learned_keys(&self) -> watch::Receiver<u64> {
         self.renderer.fleet.secrets.vault.learned()
     }
 
-    /// Changes whenever a host name has another address.
+    /// Subscribes to changes in the addresses of host names.
     pub(crate) fn learned_names(&self) -> watch::Receiver<Names> {
         self.renderer.resolver.changes()
     }
 
-    /// What it is made from.
     pub(crate) fn renderer(&self) -> &Renderer {
         &self.renderer
     }
 
-    /// Finds out what [`Composer::compose`] has to know and does not yet.
+    /// Resolves the new host names in `document`, which [`Composer::compose`] needs but cannot await.
     pub(crate) async fn prepare(&self, document: &Document) {
-        // What is wrong with it is said there.
+        // `compose` reports an invalid spec.
         if let Ok(loaded) = self.renderer.fleet.specs.read(document) {
             self.renderer.resolver.look_up(&loaded.spec).await;
         }
     }
 
-    /// The configuration of the last [`Composer::compose`] that went well.
+    /// Returns the configuration from the last successful [`Composer::compose`].
     pub(crate) fn wanted(&self) -> Option<&Wanted> {
         self.wanted.as_ref()
     }
 
-    /// When something that operators asked for is over, as of the last [`Composer::compose`].
+    /// Returns when the next override expires, as of the last [`Composer::compose`].
     pub(crate) fn next_expiry(&self) -> Option<Instant> {
         self.asked.next_expiry
     }
 
-    /// Forgets which endpoints were refused, so that they are tried once more.
+    /// Forgets the rejected endpoints revisions, so that they are retried.
     pub(crate) fn try_anew(&mut self) {
         self.refused.clear();
     }
 
-    /// Makes the configuration of `document`.
+    /// Renders the configuration for the spec in `document`, unless no input has changed.
     pub(crate) fn compose(&mut self, document: &Document) -> Result<(), Fault> {
-        // First of all, so that nobody waits for the end of what is over.
+        // Refresh the overrides before any step can fail, so that the loop never waits for an expiry that has already
+        // passed.
         self.asked = Asked::from(self.renderer.fleet.overrides.newest());
         self.asked
             .servers
             .release(self.renderer.inspector.by_hand());
-        let by_hand = self.renderer.inspector.by_hand().servers();
+        let manual_states = self.renderer.inspector.by_hand().servers();
         let machine = self.renderer.inspector.machine();
         let secrets = self.renderer.certificates.bring()?;
-        let newest = self.renderer.fleet.endpoints.newest();
-        self.problem = newest.problem;
-        let parts = (document.stamp(), secrets, newest.found.stamp);
-        if self.parts != Some(parts) {
-            self.parts = Some(parts);
+        let latest = self.renderer.fleet.endpoints.newest();
+        self.problem = latest.problem;
+        let inputs = (document.stamp(), secrets, latest.found.stamp);
+        if self.parts != Some(inputs) {
+            self.parts = Some(inputs);
             self.refused.clear();
         }
         self.load(document)?;
         self.known = self.renderer.resolver.known();
-        let has_shares = |loaded: &Arc<LoadedSpec>| loaded.spec.shared_limits().next().is_some();
-        let among = self.spec.as_ref().filter(|loaded| has_shares(loaded));
-        let among = among.map(|_| self.renderer.shared_limits.among());
+        let has_shared_limits = |loaded: &Arc<LoadedSpec>| loaded.spec.shared_limits().next().is_some();
+        let share_count = self.spec.as_ref().filter(|loaded| has_shared_limits(loaded));
+        let share_count = share_count.map(|_| self.renderer.shared_limits.among());
         let lists = self.spec.as_ref();
         let lists = lists.map_or_else(Lists::new, |loaded| {
             self.renderer.lists.current(&loaded.spec)
         });
-        let mut found = newest.found;
+        let mut endpoints = latest.found;
         loop {
-            found = self.last_usable_endpoints(found)?;
-            let is_same = |wanted: &Wanted| {
-                wanted.stamp == document.stamp()
-                    && wanted.secrets == secrets
-                    && wanted.found.stamp == found.stamp
-                    && wanted.known == self.known
-                    && wanted.among == among
-                    && wanted.lists == lists
-                    && wanted.overrides == self.asked.servers
-                    && wanted.by_hand == by_hand
-                    && wanted.machine == machine
+            endpoints = self.last_usable_endpoints(endpoints)?;
+            let is_unchanged = |desired: &Wanted| {
+                desired.stamp == document.stamp()
+                    && desired.secrets == secrets
+                    && desired.found.stamp == endpoints.stamp
+                    && desired.known == self.known
+                    && desired.among == share_count
+                    && desired.lists == lists
+                    && desired.overrides == self.asked.servers
+                    && desired.by_hand == manual_states
+                    && desired.machine == machine
             };
-            if self.wanted.as_ref().is_some_and(is_same) {
+            if self.wanted.as_ref().is_some_and(is_unchanged) {
                 return Ok(());
             }
             self.wanted = None;
-            match self.render(&found) {
+            match self.render(&endpoints) {
                 Ok(rendered) => {
                     self.wanted = Some(Wanted {
                         stamp: document.stamp(),
                         secrets,
-                        found,
+                        found: endpoints,
                         known: self.known.clone(),
-                        among,
+                        among: share_count,
                         lists,
                         overrides: self.asked.servers.clone(),
-                        by_hand,
+                        by_hand: manual_states,
                         machine,
                         rendered,
                     });
                     return Ok(());
                 }
-                Err(reason) => match (found.stamp, self.render(&Found::default())) {
+                Err(reason) => match (endpoints.stamp, self.render(&Found::default())) {
                     (Some(stamp), Ok(_)) => self.refuse(stamp, reason),
                     _ => return Err(Fault::Refused(reason)),
                 },
@@ -212,51 +205,51 @@ impl Composer {
         }
     }
 
-    /// HAProxy has it now.
+    /// Records that HAProxy now runs the desired configuration.
     pub(crate) fn accept(&mut self) {
-        self.good = self.wanted.as_ref().map(|wanted| wanted.found.clone());
+        self.good = self.wanted.as_ref().map(|desired| desired.found.clone());
         self.applied_overrides = self.asked.revision;
         if let Some(loaded) = &self.spec {
             occupy(|| self.renderer.lists.keep(&loaded.spec));
         }
     }
 
-    /// The revision of the overrides that HAProxy has.
     pub(crate) fn overrides(&self) -> Option<Revision> {
         self.applied_overrides
     }
 
-    /// HAProxy did not take it. Whether that is for the endpoints, and others may do.
+    /// Rejects the current endpoints if they caused `error`. Returns `true` in that case, because earlier endpoints may
+    /// still work.
     pub(crate) async fn reject_endpoints(&mut self, error: &ApplyError, reason: &str) -> bool {
-        let Some(wanted) = &self.wanted else {
+        let Some(desired) = &self.wanted else {
             return false;
         };
-        let alone = occupy(|| self.render(&Found::default()));
-        let (Some(stamp), Ok(alone)) = (wanted.found.stamp, alone) else {
+        let without_endpoints = occupy(|| self.render(&Found::default()));
+        let (Some(stamp), Ok(without_endpoints)) = (desired.found.stamp, without_endpoints) else {
             return false;
         };
-        let is_to_blame = match error {
+        let is_caused_by_endpoints = match error {
             ApplyError::Invalid(_) => {
-                alone.digest() != wanted.rendered.digest()
-                    && self.renderer.inspector.check(&alone).await.is_ok()
+                without_endpoints.digest() != desired.rendered.digest()
+                    && self.renderer.inspector.check(&without_endpoints).await.is_ok()
             }
-            // A service listens where this machine has something else.
+            // A discovered service listens on an address that is already in use on this machine.
             ApplyError::Start(_) | ApplyError::Verify(_) => {
-                alone.listeners() != wanted.rendered.listeners()
+                without_endpoints.listeners() != desired.rendered.listeners()
             }
             _ => false,
         };
-        if is_to_blame {
+        if is_caused_by_endpoints {
             self.refuse(stamp, reason.to_owned());
         }
-        is_to_blame
+        is_caused_by_endpoints
     }
 
-    /// The endpoints that HAProxy has, and why they are not the newest.
+    /// Returns the applied endpoints and, if they are not the latest, the reason.
     pub(crate) fn endpoints(&self) -> (Option<&Found>, Option<String>) {
-        let refused = self.refused.iter().next_back();
-        let refused = refused.map(|(stamp, reason)| format!("{}: {reason}", stamp.revision));
-        (self.good.as_ref(), self.problem.clone().or(refused))
+        let rejection = self.refused.iter().next_back();
+        let rejection = rejection.map(|(stamp, reason)| format!("{}: {reason}", stamp.revision));
+        (self.good.as_ref(), self.problem.clone().or(rejection))
     }
 
     fn refuse(&mut self, stamp: Stamp, reason: String) {
@@ -265,23 +258,23 @@ impl Composer {
         self.refused.insert(stamp, reason);
     }
 
-    /// `found`, or the newest before it that were not refused.
-    fn last_usable_endpoints(&self, mut found: Found) -> Result<Found, Fault> {
-        while let Some(stamp) = found.stamp.filter(|stamp| self.refused.contains_key(stamp)) {
-            let good = self.good.as_ref();
-            let good = good.filter(|good| good.stamp < Some(stamp));
-            let earlier = match good {
-                Some(good) => Earlier::Found(good.clone()),
+    /// Returns `endpoints`, or the latest earlier revision that has not been rejected.
+    fn last_usable_endpoints(&self, mut endpoints: Found) -> Result<Found, Fault> {
+        while let Some(stamp) = endpoints.stamp.filter(|stamp| self.refused.contains_key(stamp)) {
+            let applied = self.good.as_ref();
+            let applied = applied.filter(|applied| applied.stamp < Some(stamp));
+            let earlier = match applied {
+                Some(applied) => Earlier::Found(applied.clone()),
                 None => Earlier::than(stamp, &self.renderer.fleet.cluster),
             };
-            found = match earlier {
+            endpoints = match earlier {
                 _ if self.refused.len() > MAX_REFUSED => return Err(self.fault()),
                 Earlier::Found(earlier) => earlier,
                 Earlier::Nothing => Found::default(),
                 Earlier::Unknown => return Err(self.fault()),
             };
         }
-        Ok(found)
+        Ok(endpoints)
     }
 
     fn fault(&self) -> Fault {
@@ -296,14 +289,14 @@ impl Composer {
         Ok(())
     }
 
-    fn render(&self, found: &Found) -> Result<Rendered, String> {
+    fn render(&self, endpoints: &Found) -> Result<Rendered, String> {
         let loaded = self.spec.as_ref().ok_or("there is no spec")?;
         let spec = self
             .renderer
-            .with_endpoints(loaded, &found.endpoints, &self.known);
+            .with_endpoints(loaded, &endpoints.endpoints, &self.known);
         self.renderer
             .compose(loaded, spec, &self.asked.servers)
-            .map_err(|findings| findings.to_string())
+            .map_err(|diagnostics| diagnostics.to_string())
     }
 }
 

@@ -21,7 +21,7 @@ impl Node {
         ))
     }
 
-    /// Endpoints with one server of `app`, and a service with this `balance`.
+    /// Writes endpoints with one server in `app` and, if `balance` is given, a service that uses it.
     async fn write_endpoints(&self, server: &str, balance: Option<&str>) -> Document {
         let service = |balance| serde_json::json!([{"name": "shop", "port": 80, "kind": "http", "domain": "shop.test", "balance": balance}]);
         let body = serde_json::json!({
@@ -34,27 +34,27 @@ impl Node {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_asked_by_hand_is_rendered_until_it_is_over() {
+async fn overrides_are_rendered_until_they_expire() {
     let node = Node::start().await;
     let spec = node.write(DocumentKind::Spec, SPEC).await;
     node.write_endpoints("s1", None).await;
     let mut composer = node.composer();
     let overrides = |until_ms: i64| {
-        let ada = serde_json::json!({"author": "ada", "since_ms": 1});
-        let gone = serde_json::json!({"author": "ada", "since_ms": 1, "state": "drain"});
-        let mut maint = ada.clone();
+        let provenance = serde_json::json!({"author": "ada", "since_ms": 1});
+        let unknown_server = serde_json::json!({"author": "ada", "since_ms": 1, "state": "drain"});
+        let mut maint = provenance.clone();
         maint["state"] = "maint".into();
         maint["weight"] = 7.into();
         maint["until_ms"] = until_ms.into();
-        serde_json::json!({"version": 1, "servers": {"app/s1": maint, "app/gone": gone}})
+        serde_json::json!({"version": 1, "servers": {"app/s1": maint, "app/gone": unknown_server}})
             .to_string()
     };
     let until_ms = hafleet_state::now_ms() + 3_600_000;
     node.write(DocumentKind::Overrides, &overrides(until_ms))
         .await;
     assert!(composer.compose(&spec).is_ok());
-    let left = composer.next_expiry().unwrap() - tokio::time::Instant::now();
-    assert!(left.as_secs().abs_diff(3_600) < 10, "{left:?}");
+    let remaining = composer.next_expiry().unwrap() - tokio::time::Instant::now();
+    assert!(remaining.as_secs().abs_diff(3_600) < 10, "{remaining:?}");
     let body = composer.wanted().unwrap().rendered.body().to_owned();
     let line = body.lines().find(|line| line.contains("server s1"));
     let line = line.unwrap_or_default();
@@ -69,14 +69,14 @@ async fn what_is_asked_by_hand_is_rendered_until_it_is_over() {
 
     node.write(DocumentKind::Overrides, &overrides(2)).await;
     assert!(composer.compose(&spec).is_ok());
-    let wanted = composer.wanted().unwrap();
-    assert!(!wanted.rendered.body().contains("disabled"));
+    let desired = composer.wanted().unwrap();
+    assert!(!desired.rendered.body().contains("disabled"));
     assert_eq!(composer.next_expiry(), None);
 }
 
 fn servers(composer: &Composer) -> Vec<String> {
-    let wanted = composer.wanted().unwrap();
-    let servers = wanted.rendered.servers();
+    let desired = composer.wanted().unwrap();
+    let servers = desired.rendered.servers();
     servers.map(|server| server.name.to_string()).collect()
 }
 
@@ -85,7 +85,7 @@ fn error(composer: &Composer) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn endpoints_that_cannot_be_read_leave_those_before_them() {
+async fn unparsable_endpoints_fall_back_to_previous_revision() {
     let node = Node::start().await;
     let spec = node.write(DocumentKind::Spec, SPEC).await;
     let mut composer = node.composer();
@@ -102,8 +102,8 @@ async fn endpoints_that_cannot_be_read_leave_those_before_them() {
         composer.accept();
         assert_eq!(servers(composer), ["s1"], "a restarted agent must also fall back");
         assert!(error(composer).contains("version 9"), "{}", error(composer));
-        let (found, _) = composer.endpoints();
-        assert_eq!(found.unwrap().stamp, Some(good.stamp()));
+        let (applied, _) = composer.endpoints();
+        assert_eq!(applied.unwrap().stamp, Some(good.stamp()));
     }
     node.write_endpoints("s2", None).await;
     assert!(composer.compose(&spec).is_ok());
@@ -112,7 +112,7 @@ async fn endpoints_that_cannot_be_read_leave_those_before_them() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn endpoints_that_haproxy_refuses_leave_those_before_them() {
+async fn endpoints_rejected_by_haproxy_fall_back_to_previous_revision() {
     let node = Node::start().await;
     let spec = node.write(DocumentKind::Spec, SPEC).await;
     let mut composer = node.composer();
@@ -124,21 +124,21 @@ async fn endpoints_that_haproxy_refuses_leave_those_before_them() {
     for mut composer in [composer, node.composer()] {
         assert!(composer.compose(&spec).is_ok());
         assert_eq!(servers(&composer), ["s2"], "the bad endpoints still render");
-        let refused = check(&node, &composer).await;
+        let check_error = check(&node, &composer).await;
         assert!(
             composer
-                .reject_endpoints(&refused, "balance is wrong")
+                .reject_endpoints(&check_error, "balance is wrong")
                 .await
         );
         assert!(composer.compose(&spec).is_ok());
         assert_eq!(servers(&composer), ["s1"]);
-        let words = error(&composer);
+        let message = error(&composer);
         let revision = bad.revision().to_string();
         assert!(
-            words.contains(&revision) && words.contains("balance"),
-            "{words}"
+            message.contains(&revision) && message.contains("balance"),
+            "{message}"
         );
-        // It is tried once more when that is due, and at once with another spec.
+        // Rejected endpoints are retried after the backoff, or immediately if the spec changes.
         composer.try_anew();
         assert!(composer.compose(&spec).is_ok());
         assert_eq!(servers(&composer), ["s2"]);
@@ -146,7 +146,7 @@ async fn endpoints_that_haproxy_refuses_leave_those_before_them() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_spec_that_haproxy_refuses_is_not_blamed_on_the_endpoints() {
+async fn invalid_spec_is_not_blamed_on_endpoints() {
     let node = Node::start().await;
     let text = SPEC.replace(
         "name: app,",
@@ -156,30 +156,30 @@ async fn a_spec_that_haproxy_refuses_is_not_blamed_on_the_endpoints() {
     node.write_endpoints("s1", None).await;
     let mut composer = node.composer();
     assert!(composer.compose(&spec).is_ok());
-    let refused = check(&node, &composer).await;
-    assert!(!composer.reject_endpoints(&refused, "nonsense").await);
+    let check_error = check(&node, &composer).await;
+    assert!(!composer.reject_endpoints(&check_error, "nonsense").await);
     assert_eq!(error(&composer), "");
 }
 
-/// What HAProxy says of what is wanted, which it refuses.
-/// What was stored before a rule goes on: it is the fleet's, and HAProxy takes it.
+/// A spec that was stored before a validation rule was added keeps working as long as HAProxy accepts it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stored_spec_is_served_whatever_would_be_refused_today() {
+async fn stored_spec_is_exempt_from_newer_validation_rules() {
     let node = Node::start().await;
     let spec = SPEC.replace(
         "default_backend: app}",
         "default_backend: app, routes: [{host: 'www.example.com:80', backend: app}]}",
     );
-    let refused = examine(&load(&spec).unwrap(), Standing::MayApply, None);
-    assert!(refused.is_err());
+    let validation = examine(&load(&spec).unwrap(), Standing::MayApply, None);
+    assert!(validation.is_err());
     let stored = node.write(DocumentKind::Spec, &spec).await;
     let mut composer = node.composer();
     assert!(composer.compose(&stored).is_ok());
-    let wanted = composer.wanted().unwrap();
-    node.proxy.check(&wanted.rendered).await.unwrap();
+    let desired = composer.wanted().unwrap();
+    node.proxy.check(&desired.rendered).await.unwrap();
 }
 
+/// Returns HAProxy's error for the desired configuration, which must be invalid.
 async fn check(node: &Node, composer: &Composer) -> ApplyError {
-    let wanted = composer.wanted().unwrap();
-    node.proxy.check(&wanted.rendered).await.unwrap_err().into()
+    let desired = composer.wanted().unwrap();
+    node.proxy.check(&desired.rendered).await.unwrap_err().into()
 }

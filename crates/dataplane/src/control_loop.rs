@@ -1,5 +1,5 @@
-//! The loop that brings this node's HAProxy to the fleet's spec with what discovery found and what operators ask of
-//! servers, and says how that goes.
+//! The control loop that applies the spec, discovered endpoints and overrides to the local HAProxy, and reports the
+//! result.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,16 +25,16 @@ use crate::report::{shorten, told};
 use crate::resolver::Names;
 use crate::shared_limits::SharedLimits;
 
-/// HAProxy is asked for its health at this pace; a spec that it refused is tried again after the pauses.
+/// The interval between HAProxy health checks, and the backoff for retrying a rejected spec.
 pub const PACE: Pace = Pace::every_ms(1_000).backoff_ms(15_000, 300_000);
 
-/// HAProxy is asked what it runs after so long, though nothing is known to have changed it.
+/// The interval between full comparisons with HAProxy's running state, which detect drift.
 const COMPARISON: Duration = Duration::from_secs(10);
 
-/// How long a key may take to come from another node before its lack is reported.
+/// How long to wait for an encryption key from another node before reporting it as missing.
 const KEY_PATIENCE: Duration = Duration::from_secs(10);
 
-/// One HAProxy and the spec that it should run.
+/// Drives the local HAProxy toward the desired configuration.
 pub struct DataPlaneLoop {
     proxy: Proxy,
     cluster: Cluster,
@@ -42,18 +42,17 @@ pub struct DataPlaneLoop {
     secrets: watch::Receiver<Option<Arc<Document>>>,
     endpoints: watch::Receiver<Option<Arc<Document>>>,
     overrides: watch::Receiver<Option<Arc<Document>>>,
-    /// What this node runs in place of the fleet's spec.
     own: LocalConfigStore,
     own_changes: watch::Receiver<Option<Arc<LocalConfig>>>,
-    /// The last candidate that it was to run in place of the spec.
+    /// The most recently built rollout candidate, cached between rounds.
     candidate: Option<Arc<Document>>,
-    /// The one that HAProxy runs.
+    /// The digest of the candidate that HAProxy runs, if any.
     runs_candidate: Option<Digest>,
-    /// Changes whenever another node has given a key.
+    /// Changes when another node provides an encryption key.
     keys: watch::Receiver<u64>,
-    /// Changes whenever a host name has another address.
+    /// Changes when a host name resolves to a different address.
     names: watch::Receiver<Names>,
-    /// Changes whenever more or fewer load balancers share limits.
+    /// Signals changes in the number of load balancers that share fleet-wide limits.
     sharing: SharedLimits,
     lacking_key_since: Option<Instant>,
     composer: Composer,
@@ -64,25 +63,26 @@ pub struct DataPlaneLoop {
     applies: ApplyMetrics,
     traces: Traces,
     stopwatch: Stopwatch,
-    /// The revision that HAProxy is being brought to for the first time.
+    /// The header of the revision to trace. Set only while HAProxy does not run that revision yet.
     traced: Option<Header>,
-    /// How often a reload was asked for, and how often that was heard.
+    /// The total number of reload requests. A reload is due while it exceeds `handled_reload_requests`.
     asked: watch::Receiver<u64>,
     heard: u64,
     last_seen: watch::Sender<LastSeen>,
-    /// When it was last asked what it runs, and when whether it serves.
+    /// The time of the last full comparison with HAProxy's running state.
     compared: Option<Instant>,
+    /// The time of the last health check.
     observed: Option<Instant>,
-    /// The process that ran when HAProxy was last looked at.
+    /// The HAProxy process at the last health check.
     served_by: Option<ProcessId>,
-    /// It ended since.
+    /// Whether that process has exited since then.
     has_ended: bool,
 }
 
 impl DataPlaneLoop {
     /// Creates the loop, and reports what `proxy` already runs.
-    pub fn new(proxy: Proxy, local: LocalNode, pace: ReloadPace, traces: Traces) -> Self {
-        let (cluster, own) = (local.fleet.cluster, local.local_config);
+    pub fn new(proxy: Proxy, local: LocalNode, reload_limiter: ReloadPace, traces: Traces) -> Self {
+        let (cluster, local_config) = (local.fleet.cluster, local.local_config);
         let composer = Composer::new(local.renderer);
         let mut spec = cluster.document(DocumentKind::Spec);
         spec.mark_changed();
@@ -95,15 +95,15 @@ impl DataPlaneLoop {
                 revision,
                 change: Change::Nothing,
             });
-        let adopted = told(&state);
-        let own_report = own.newest().map(|own| own.report(None));
+        let reported_state = told(&state);
+        let local_config_report = local_config.newest().map(|local_config| local_config.report(None));
         cluster.report(|report| {
-            report.apply = adopted;
-            report.own_configuration = own_report;
+            report.apply = reported_state;
+            report.own_configuration = local_config_report;
         });
         Self {
-            own_changes: own.watch(),
-            own,
+            own_changes: local_config.watch(),
+            own: local_config,
             candidate: None,
             runs_candidate: None,
             proxy,
@@ -119,7 +119,7 @@ impl DataPlaneLoop {
             composer,
             state,
             endpoints_state: EndpointsState::default(),
-            pace,
+            pace: reload_limiter,
             asked: local.reloads.asked(),
             heard: 0,
             reloads: local.reloads,
@@ -135,33 +135,33 @@ impl DataPlaneLoop {
         }
     }
 
-    /// Brings HAProxy to `document`, with the newest endpoints that it can have. It is asked what it runs, where that is not `known`
-    /// from a moment ago.
-    async fn bring(&mut self, document: &Document, known: bool) -> Outcome {
-        if !known {
+    /// Applies `document` with the latest usable endpoints. If `trust_cache` is set, a recent comparison allows
+    /// planning without querying HAProxy's running state.
+    async fn bring(&mut self, document: &Document, trust_cache: bool) -> Outcome {
+        if !trust_cache {
             self.compared = Some(Instant::now());
         }
-        // What ran last serves first, whatever becomes of this one.
+        // Restore service with the last configuration first, in case the new one fails.
         self.restore().await;
         self.proxy.look_at_servers().await;
         let is_new = self.state.running() != Some(document.revision());
-        let is_fleets = document.revision() != Revision::OWN;
-        self.traced = (is_new && is_fleets).then(|| document.header().clone());
+        let is_fleet_spec = document.revision() != Revision::OWN;
+        self.traced = (is_new && is_fleet_spec).then(|| document.header().clone());
         loop {
-            if let Some(outcome) = self.try_bring(document, known).await {
+            if let Some(outcome) = self.try_bring(document, trust_cache).await {
                 return outcome;
             }
         }
     }
 
-    /// Starts again what HAProxy ran last, if none runs.
+    /// Restarts HAProxy with its last configuration if it is not running.
     async fn restore(&mut self) {
         let at_ms = jiff::Timestamp::now().as_millisecond();
         let restored = self.proxy.restore_last().await;
         self.note_restart(at_ms, restored, "HAProxy was not running");
     }
 
-    /// Brings back what HAProxy had to do without when it was started again, where the newest spec does not.
+    /// Restores the parts that were omitted when HAProxy restarted. Needed only when the latest spec cannot be applied.
     async fn complete(&mut self) {
         let at_ms = jiff::Timestamp::now().as_millisecond();
         let completed = self.proxy.complete_last().await;
@@ -199,8 +199,9 @@ impl DataPlaneLoop {
         }
     }
 
-    /// None when the endpoints were refused, and it should be tried with the ones before them.
-    async fn try_bring(&mut self, document: &Document, known: bool) -> Option<Outcome> {
+    /// Makes one attempt to apply `document`. Returns `None` if the endpoints were rejected and the caller should retry
+    /// with earlier ones.
+    async fn try_bring(&mut self, document: &Document, trust_cache: bool) -> Option<Outcome> {
         let revision = document.revision();
         self.stopwatch.begin("read the spec");
         self.composer.prepare(document).await;
@@ -213,24 +214,24 @@ impl DataPlaneLoop {
             self.publish(ApplyState::Applying { revision });
         }
         self.stopwatch.begin("compare with what runs");
-        let wanted = self.composer.wanted()?;
-        let plan = match known {
-            true => self.proxy.plan_soon(&wanted.rendered).await,
-            false => self.proxy.plan(&wanted.rendered).await,
+        let desired = self.composer.wanted()?;
+        let plan = match trust_cache {
+            true => self.proxy.plan_soon(&desired.rendered).await,
+            false => self.proxy.plan(&desired.rendered).await,
         };
         let plan = match plan {
             Ok(plan) if *self.asked.borrow() > self.heard => plan.into_reload("reload requested"),
             Ok(plan) => plan,
             Err(error) => return Some(self.refuse(revision, &with_causes(&error))),
         };
-        let goes_back = self
+        let leaves_candidate = self
             .runs_candidate
-            .is_some_and(|runs| runs != document.stamp().digest);
-        let wait = match goes_back {
+            .is_some_and(|running| running != document.stamp().digest);
+        let not_before = match leaves_candidate {
             true => self.pace.wait_to_go_back(Instant::now()),
             false => self.pace.wait(Instant::now()),
         };
-        match wait {
+        match not_before {
             Some(until) if plan.change >= Change::Reload => {
                 self.stopwatch
                     .begin("wait: the last reload was a moment ago");
@@ -244,17 +245,17 @@ impl DataPlaneLoop {
     }
 
     async fn apply(&mut self, revision: Revision, plan: Plan) -> Option<Outcome> {
-        let wanted = self.composer.wanted()?;
-        let begun = Instant::now();
+        let desired = self.composer.wanted()?;
+        let started_at = Instant::now();
         let at_ms = jiff::Timestamp::now().as_millisecond();
-        let (reason, planned) = (plan.reason.clone(), plan.change);
+        let (reason, planned_change) = (plan.reason.clone(), plan.change);
         self.heard = *self.asked.borrow();
         self.proxy.take_steps();
         let mut steps = self.stopwatch.take();
-        let carried_out = self.proxy.carry_out(plan, &wanted.rendered, revision);
-        let outcome = carried_out.await;
-        let change = outcome.as_ref().map_or(planned, |applied| applied.change);
-        self.applies.tried(change, outcome.is_ok(), begun.elapsed());
+        let execution = self.proxy.carry_out(plan, &desired.rendered, revision);
+        let outcome = execution.await;
+        let change = outcome.as_ref().map_or(planned_change, |applied| applied.change);
+        self.applies.tried(change, outcome.is_ok(), started_at.elapsed());
         steps.extend(self.proxy.take_steps());
         self.applies.took(&steps);
         if let Some(header) = self.traced.take() {
@@ -266,8 +267,8 @@ impl DataPlaneLoop {
                 .add(&header, Work::Apply, &steps, error.as_deref());
         }
         if was_reload(&outcome) {
-            let teaching = wanted.rendered.teaching_time();
-            self.pace.reloaded(begun, teaching, rand::random());
+            let table_sync_timeout = desired.rendered.teaching_time();
+            self.pace.reloaded(started_at, table_sync_timeout, rand::random());
             let applied = outcome.as_ref().ok();
             self.reloads.add(Reload {
                 id: 0,
@@ -275,7 +276,7 @@ impl DataPlaneLoop {
                 revision,
                 reason: applied.map_or(reason, |applied| applied.plan.reason.clone()),
                 handover: applied.and_then(|applied| applied.handover.clone()),
-                took_ms: u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX),
+                took_ms: u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX),
                 outcome: match &outcome {
                     Ok(applied) => Ok(applied.pid),
                     Err(error) => Err(shorten(&with_causes(error))),
@@ -284,7 +285,8 @@ impl DataPlaneLoop {
         }
         match outcome {
             Ok(applied) => {
-                // Readers of the report must not see a revision in force beside the state of the process before it.
+                // Observe the new process first, so that the report never shows the new revision with the old process's
+                // state.
                 if applied.change >= Change::Reload {
                     self.observe().await;
                 }
@@ -300,7 +302,8 @@ impl DataPlaneLoop {
         }
     }
 
-    /// A node that has just joined is given the key within moments, and that is nothing to report.
+    /// Defers the apply until `KEY_TIMEOUT` has passed. A node that has just joined normally receives the key within
+    /// moments, which is not a failure.
     fn wait_for_key(&mut self, revision: Revision, reason: &str) -> Outcome {
         let since = *self.lacking_key_since.get_or_insert_with(Instant::now);
         if since.elapsed() > KEY_PATIENCE {
@@ -312,7 +315,8 @@ impl DataPlaneLoop {
         }
     }
 
-    /// HAProxy runs it. That it has older endpoints than there are is a failure, to be tried again.
+    /// Records a successful apply. A fallback to older endpoints still counts as a failure, so that the latest ones are
+    /// retried.
     fn accept(&mut self, revision: Revision, applied: &Applied) -> Outcome {
         self.composer.accept();
         self.tell(revision, applied);
@@ -324,8 +328,8 @@ impl DataPlaneLoop {
 
     fn tell(&mut self, revision: Revision, applied: &Applied) {
         let change = applied.change;
-        let is_same = matches!(self.state, ApplyState::Applied { revision: running, .. } if running == revision);
-        if change == Change::Nothing && is_same {
+        let is_same_revision = matches!(self.state, ApplyState::Applied { revision: running, .. } if running == revision);
+        if change == Change::Nothing && is_same_revision {
             return;
         }
         tracing::info!(
@@ -366,34 +370,34 @@ impl DataPlaneLoop {
         self.cluster.report(|report| report.apply = reported);
     }
 
-    /// Says what this node has in place of the fleet's spec, and why HAProxy does not run it.
-    fn publish_apart(&mut self, apart: Option<&Apart>, outcome: &Outcome) {
+    /// Reports the local configuration or candidate that replaces the fleet's spec, with any error from applying it.
+    fn publish_apart(&mut self, substitute: Option<&Apart>, outcome: &Outcome) {
         if *outcome == Outcome::Done {
-            self.runs_candidate = match apart {
+            self.runs_candidate = match substitute {
                 Some(Apart::Tries(candidate, _)) => Some(*candidate),
                 Some(Apart::Own(_)) | None => None,
             };
         }
-        if apart.is_none() && self.runs_candidate.is_some() {
-            // It still runs what it is to run no more, and has said so.
+        if substitute.is_none() && self.runs_candidate.is_some() {
+            // HAProxy still runs the withdrawn candidate, so the previous report remains accurate.
             return;
         }
-        let reported = apart.map(|apart| apart.report(outcome, self.runs_candidate));
-        let (own, tries) = reported.unzip();
+        let reported = substitute.map(|substitute| substitute.report(outcome, self.runs_candidate));
+        let (local_config, canary) = reported.unzip();
         self.cluster.report(|report| {
-            report.own_configuration = own;
-            report.tries = tries.flatten();
+            report.own_configuration = local_config;
+            report.tries = canary.flatten();
         });
     }
 
-    /// What this node should run, and why if that is not the fleet's spec.
+    /// Returns the spec that this node should run and, if that is not the fleet's spec, the reason.
     fn wanted(&mut self) -> (Option<Arc<Document>>, Option<Apart>) {
         let spec = self.spec.borrow_and_update().clone();
-        let own = self.own_changes.borrow_and_update().clone();
-        if let Some(own) = own
-            && let Some(document) = own.document()
+        let local_config = self.own_changes.borrow_and_update().clone();
+        if let Some(local_config) = local_config
+            && let Some(document) = local_config.document()
         {
-            return (Some(Arc::new(document)), Some(Apart::Own(own)));
+            return (Some(Arc::new(document)), Some(Apart::Own(local_config)));
         }
         let renderer = self.composer.renderer();
         let candidate = spec.as_ref();
@@ -408,11 +412,11 @@ impl DataPlaneLoop {
         (Some(candidate), Some(Apart::Tries(digest, rollout)))
     }
 
-    /// Says which endpoints HAProxy has, and returns why they are not the newest.
+    /// Reports the applied endpoints. Returns the reason if they are not the latest.
     fn publish_endpoints(&mut self) -> Option<String> {
-        let (found, error) = self.composer.endpoints();
+        let (applied, error) = self.composer.endpoints();
         let state = EndpointsState {
-            applied: found.and_then(Found::revision),
+            applied: applied.and_then(Found::revision),
             error: error.as_deref().map(shorten),
         };
         if self.endpoints_state != state {
@@ -422,7 +426,7 @@ impl DataPlaneLoop {
         error
     }
 
-    /// What HAProxy goes on running is to have the newest certificates all the same.
+    /// Updates the certificates of the running process, which must stay current even when the spec cannot be applied.
     async fn refresh_certificates(&mut self) {
         match self.proxy.refresh_certificates().await {
             Ok(names) if names.is_empty() => {}
@@ -462,8 +466,8 @@ impl Reconcile for DataPlaneLoop {
     const NAME: &'static str = "haproxy";
 
     async fn changed(&mut self) {
-        let served_by = self.served_by;
-        let ended = OptionFuture::from(served_by.map(ProcessId::ended));
+        let process = self.served_by;
+        let ended = OptionFuture::from(process.map(ProcessId::ended));
         self.has_ended = tokio::select! {
             Ok(()) = self.spec.changed() => false,
             Ok(()) = self.secrets.changed() => false,
@@ -480,12 +484,13 @@ impl Reconcile for DataPlaneLoop {
     }
 
     async fn reconcile(&mut self, activation: Activation) -> Outcome {
-        // That HAProxy is gone is said before it is started again, which may take long, or fail.
-        let has_ended = std::mem::take(&mut self.has_ended);
-        if activation == Activation::Timer || has_ended {
+        // Report that HAProxy has exited before restarting it, because the restart may be slow or fail.
+        let has_exited = std::mem::take(&mut self.has_ended);
+        if activation == Activation::Timer || has_exited {
             let is_up = self.observe().await.health == DataPlaneHealth::Up;
             if is_up && is_recent(self.compared, COMPARISON) {
-                // No change is marked as seen yet: one that has come at the same moment begins the next round.
+                // No change has been marked as seen yet, so a change that coincided with the timer starts the next
+                // round.
                 return Outcome::Done;
             }
         }
@@ -497,18 +502,18 @@ impl Reconcile for DataPlaneLoop {
         if activation == Activation::Retry {
             self.composer.try_anew();
         }
-        let (document, apart) = self.wanted();
+        let (document, substitute) = self.wanted();
         let Some(document) = document else {
             self.publish_apart(None, &Outcome::Done);
             self.observe().await;
             self.restore().await;
             return Outcome::Inert("the fleet has no spec yet");
         };
-        let is_change = activation == Activation::Change && !has_ended;
-        let known = is_change && is_recent(self.compared, COMPARISON);
-        let outcome = self.bring(&document, known).await;
-        self.publish_apart(apart.as_ref(), &outcome);
-        if let Some(Apart::Own(_)) = apart {
+        let is_change = activation == Activation::Change && !has_exited;
+        let trust_cache = is_change && is_recent(self.compared, COMPARISON);
+        let outcome = self.bring(&document, trust_cache).await;
+        self.publish_apart(substitute.as_ref(), &outcome);
+        if let Some(Apart::Own(_)) = substitute {
             let digest = document.stamp().digest;
             match &outcome {
                 Outcome::Done => self.own.tell(digest, Ok(())),
@@ -521,9 +526,9 @@ impl Reconcile for DataPlaneLoop {
             self.complete().await;
             self.refresh_certificates().await;
         }
-        // While changes follow each other, it is looked at as often as without them.
-        let is_same = known && self.served_by == self.proxy.process();
-        match is_same && outcome == Outcome::Done && is_recent(self.observed, PACE.interval) {
+        // A burst of changes must not cause more health checks than the timer would.
+        let is_same_process = trust_cache && self.served_by == self.proxy.process();
+        match is_same_process && outcome == Outcome::Done && is_recent(self.observed, PACE.interval) {
             true => self.publish_last_seen(),
             false => drop(self.observe().await),
         }
@@ -531,12 +536,12 @@ impl Reconcile for DataPlaneLoop {
     }
 }
 
-/// Whether `moment` was less than `time` ago.
-fn is_recent(moment: Option<Instant>, time: Duration) -> bool {
-    moment.is_some_and(|moment| moment.elapsed() < time)
+/// Returns whether `instant` is less than `max_age` in the past.
+fn is_recent(instant: Option<Instant>, max_age: Duration) -> bool {
+    instant.is_some_and(|instant| instant.elapsed() < max_age)
 }
 
-/// Whether a new process was started, or tried. A configuration that was refused on paper is none.
+/// Returns whether HAProxy was started or a start was attempted. A configuration that failed validation does not count.
 fn was_reload(outcome: &Result<Applied, ApplyError>) -> bool {
     match outcome {
         Ok(applied) => applied.change >= Change::Reload,
@@ -547,7 +552,7 @@ fn was_reload(outcome: &Result<Applied, ApplyError>) -> bool {
     }
 }
 
-/// Says what HAProxy runs again, and without what.
+/// Logs that HAProxy was restarted with its last configuration, and any parts that had to be omitted.
 pub fn log_restart(restart: &Restart) {
     let revision = restart.revision.map(|revision| revision.to_string());
     tracing::info!(

@@ -10,7 +10,7 @@ use hafleet_model::{Document, DocumentKind, FleetName, NodeId};
 use hafleet_state::{Fleet, Vault};
 use tempfile::TempDir;
 
-/// One node that leads itself.
+/// The only node of a fleet, and therefore its leader.
 pub(crate) struct Node {
     cluster: Cluster,
     pub(crate) proxy: Proxy,
@@ -42,7 +42,7 @@ impl Node {
         }
     }
 
-    /// Opens the documents with empty caches, as an agent does at its start.
+    /// Opens the documents with empty caches, as an agent does at startup.
     pub(crate) fn fleet(&self) -> Fleet {
         let directory = self.directory.path();
         let (key, keyring) = (directory.join("node.key"), directory.join("keys"));

@@ -1,9 +1,10 @@
-//! The data plane of an agent: from the fleet's documents to the local HAProxy.
+//! The agent's data plane, which applies the fleet's documents to the local HAProxy.
 //!
-//! - [`Renderer`] combines a spec with endpoints, overrides, certificates and address lists. Plans, validation and the control loop all
-//!   use it, so they cannot disagree. [`RenderedSpec`] is its result for a proposed spec.
-//! - [`control_loop`] renders, plans, applies and reports. It runs the fleet's spec, a rollout's candidate or a [`LocalConfig`].
-//! - [`LocalNode`] holds what that loop shares with [`rpc`], status and metrics.
+//! - [`Renderer`] combines a spec with endpoints, overrides, certificates and address lists. Plans, validation and the
+//!   control loop all use it, so they cannot disagree. [`RenderedSpec`] is its result for a proposed spec.
+//! - [`control_loop`] renders, plans, applies and reports. It runs the fleet's spec, a rollout's candidate or a
+//!   [`LocalConfig`].
+//! - [`LocalNode`] holds the state that the loop shares with [`rpc`], status and metrics.
 #![cfg_attr(
     test,
     allow(

@@ -1,8 +1,8 @@
-//! This node's own configuration: a spec that this node alone has, in place of the fleet's, until somebody has it follow
-//! the fleet again.
+//! A node's local configuration: a spec that replaces the fleet's on this node until an operator tells it to follow the
+//! fleet again.
 //!
-//! It is no document: it is on this node's disk, nobody replicates it, and what the fleet agrees on stays as it is. That
-//! the node has one is in its report, for everybody's status.
+//! A local configuration is stored only on this node's disk. It is not replicated and does not change the fleet's
+//! documents. The node announces it in its report, so it appears in the status on every node.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,12 +16,11 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
 
-/// How long HAProxy may take to be brought to it: two reloads with the pause between them.
+/// The time allowed for applying a local configuration: two reloads and the interval between them.
 const APPLYING: Duration = Duration::from_secs(25);
-/// The form of the file.
 const VERSION: u32 = 1;
 
-/// A spec of this node's own, and who gave it.
+/// A spec for this node only, with its author. This is also the format of the file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LocalConfig {
     version: u32,
@@ -32,7 +31,7 @@ pub struct LocalConfig {
 }
 
 impl LocalConfig {
-    /// `spec`, given by `author` just now.
+    /// Creates a local configuration with the current time as its timestamp.
     pub fn new(spec: String, author: String, comment: String) -> Self {
         Self {
             version: VERSION,
@@ -47,7 +46,7 @@ impl LocalConfig {
         Digest::of(self.spec.as_bytes())
     }
 
-    /// The same in the form of a document, which none is: its revision is [`Revision::OWN`].
+    /// Returns the spec as a synthetic document with the revision [`Revision::OWN`].
     pub fn document(&self) -> Option<Document> {
         let header = Header {
             kind: DocumentKind::Spec,
@@ -65,7 +64,7 @@ impl LocalConfig {
         Document::new(header, self.spec.as_str()).ok()
     }
 
-    /// What others are told of it, and why HAProxy does not run it.
+    /// Builds the gossip report. `error` is the reason why HAProxy does not run this configuration.
     pub fn report(&self, error: Option<String>) -> OwnConfiguration {
         OwnConfiguration {
             author: self.author.clone(),
@@ -75,12 +74,11 @@ impl LocalConfig {
         }
     }
 
-    /// The spec itself.
     pub fn spec(&self) -> &str {
         &self.spec
     }
 
-    /// That the node has it, for people.
+    /// Returns a description for users. Its text is part of the lb-agent interface.
     pub fn words(&self) -> String {
         let since = jiff::Timestamp::from_millisecond(self.since_ms).unwrap_or_default();
         let since = since.strftime("%Y-%m-%dT%H:%M:%SZ");
@@ -91,127 +89,124 @@ impl LocalConfig {
     }
 }
 
-/// Why a node does not have a configuration that it was given.
+/// A failure to store or apply a local configuration. The messages are part of the lb-agent interface.
 #[derive(Debug, thiserror::Error)]
 pub enum LocalConfigError {
-    /// It cannot be kept.
     #[error("{path}: {source}")]
     Keep {
-        /// The file.
         path: String,
-        /// The cause.
         source: io::Error,
     },
-    /// HAProxy could not be brought to it. What was before is there again.
+    /// The apply failed, and the previous configuration was restored.
     #[error("HAProxy could not be brought to it, and runs what it ran before: {0}")]
     Refused(String),
-    /// It is kept, and nobody knows yet whether HAProxy can run it.
+    /// The configuration is stored, but the result of applying it is not known yet.
     #[error(
         "it is kept, but HAProxy was not brought to it within {APPLYING:?}; `hafleet node show` tells how it goes"
     )]
     Slow,
 }
 
-/// Keeps it. Cheap to clone; all clones are one.
+/// Persists the local configuration and passes it to the control loop. Clones share the same state.
 #[derive(Debug, Clone)]
 pub struct LocalConfigStore {
     path: Arc<Path>,
     turn: Arc<Mutex<()>>,
     newest: watch::Sender<Option<Arc<LocalConfig>>>,
-    /// How it went with what was last brought to HAProxy.
+    /// The digest and result of the last apply.
     outcome: watch::Sender<Option<(Digest, Result<(), String>)>>,
 }
 
 impl LocalConfigStore {
-    /// That in the file `path`; none if there is no file.
+    /// Opens the store at `path`. A missing file means that the node has no local configuration.
     ///
     /// # Errors
-    /// When the file cannot be read: to follow the fleet instead would change what clients get.
+    /// Fails if the file cannot be read or parsed. Falling back to the fleet's spec would silently change how traffic
+    /// is handled.
     pub fn open(path: PathBuf) -> io::Result<Self> {
-        let own = match std::fs::read(&path) {
+        let config = match std::fs::read(&path) {
             Ok(bytes) => {
                 Some(serde_json::from_slice::<LocalConfig>(&bytes).map_err(io::Error::other)?)
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => return Err(error),
         };
-        if let Some(own) = own.as_ref().filter(|own| own.version != VERSION) {
-            let words = format!("unsupported format version {} (expected {VERSION})", own.version);
-            return Err(io::Error::other(words));
+        if let Some(config) = config.as_ref().filter(|config| config.version != VERSION) {
+            let message = format!("unsupported format version {} (expected {VERSION})", config.version);
+            return Err(io::Error::other(message));
         }
         Ok(Self {
             path: path.into(),
             turn: Arc::default(),
-            newest: watch::Sender::new(own.map(Arc::new)),
+            newest: watch::Sender::new(config.map(Arc::new)),
             outcome: watch::Sender::default(),
         })
     }
 
-    /// The node's own configuration, if it has one, and its successors.
+    /// Subscribes to the local configuration.
     pub fn watch(&self) -> watch::Receiver<Option<Arc<LocalConfig>>> {
         self.newest.subscribe()
     }
 
-    /// The node's own configuration, if it has one.
     pub fn newest(&self) -> Option<Arc<LocalConfig>> {
         self.newest.borrow().clone()
     }
 
-    /// Gives the node `own`, and returns when HAProxy runs it.
+    /// Stores `config` and waits until HAProxy runs it.
     ///
     /// # Errors
-    /// Why it does not.
-    pub async fn give(&self, own: LocalConfig) -> Result<(), LocalConfigError> {
-        let _turn = self.turn.lock().await;
-        let (before, digest) = (self.newest(), own.digest());
+    /// Fails if the file cannot be written, or if the apply fails or times out.
+    pub async fn give(&self, config: LocalConfig) -> Result<(), LocalConfigError> {
+        let _guard = self.turn.lock().await;
+        let (previous, digest) = (self.newest(), config.digest());
         self.outcome.send_replace(None);
-        self.keep(Some(Arc::new(own)))?;
+        self.keep(Some(Arc::new(config)))?;
         let mut outcome = self.outcome.subscribe();
-        let told = outcome.wait_for(|told| told.as_ref().is_some_and(|(of, _)| *of == digest));
-        let told = timeout(APPLYING, told)
+        let result = outcome.wait_for(|result| result.as_ref().is_some_and(|(applied_digest, _)| *applied_digest == digest));
+        let result = timeout(APPLYING, result)
             .await
             .map_err(|_| LocalConfigError::Slow)?;
-        // The sender is ours.
-        let told = told.ok().and_then(|told| told.clone());
-        match told {
+        // The channel cannot close, because `self` owns the sender.
+        let result = result.ok().and_then(|result| result.clone());
+        match result {
             Some((_, Err(reason))) => {
-                self.keep(before)?;
+                self.keep(previous)?;
                 Err(LocalConfigError::Refused(reason))
             }
             _ => Ok(()),
         }
     }
 
-    /// Keeps `own`, which HAProxy runs already.
+    /// Stores `config`, which HAProxy already runs, without waiting for an apply.
     ///
     /// # Errors
-    /// When it cannot be kept.
-    pub async fn note(&self, own: LocalConfig) -> Result<(), LocalConfigError> {
-        let _turn = self.turn.lock().await;
-        self.keep(Some(Arc::new(own)))
+    /// Fails if the file cannot be written.
+    pub async fn note(&self, config: LocalConfig) -> Result<(), LocalConfigError> {
+        let _guard = self.turn.lock().await;
+        self.keep(Some(Arc::new(config)))
     }
 
-    /// Has the node follow the fleet; what it had.
+    /// Removes and returns the local configuration, so that the node follows the fleet again.
     ///
     /// # Errors
-    /// When the file cannot be removed.
+    /// Fails if the file cannot be removed.
     pub async fn give_up(&self) -> Result<Option<Arc<LocalConfig>>, LocalConfigError> {
-        let _turn = self.turn.lock().await;
-        let before = self.newest();
-        if before.is_some() {
+        let _guard = self.turn.lock().await;
+        let previous = self.newest();
+        if previous.is_some() {
             self.keep(None)?;
         }
-        Ok(before)
+        Ok(previous)
     }
 
-    /// HAProxy was brought to the document with this digest, or could not be.
+    /// Records the result of applying the configuration with this digest, and wakes the waiting caller.
     pub fn tell(&self, digest: Digest, outcome: Result<(), String>) {
         self.outcome.send_replace(Some((digest, outcome)));
     }
 
-    fn keep(&self, own: Option<Arc<LocalConfig>>) -> Result<(), LocalConfigError> {
-        let kept = match &own {
-            Some(own) => serde_json::to_vec(own)
+    fn keep(&self, config: Option<Arc<LocalConfig>>) -> Result<(), LocalConfigError> {
+        let result = match &config {
+            Some(config) => serde_json::to_vec(config)
                 .map_err(io::Error::other)
                 .and_then(|bytes| file::write(&self.path, &bytes, file::PRIVATE)),
             None => match file::remove(&self.path) {
@@ -219,11 +214,11 @@ impl LocalConfigStore {
                 _ => Ok(()),
             },
         };
-        kept.map_err(|source| LocalConfigError::Keep {
+        result.map_err(|source| LocalConfigError::Keep {
             path: self.path.display().to_string(),
             source,
         })?;
-        self.newest.send_replace(own);
+        self.newest.send_replace(config);
         Ok(())
     }
 }
@@ -236,49 +231,49 @@ mod tests {
         LocalConfig::new(text.into(), "ada (admin)".into(), "by hand".into())
     }
 
-    /// What brings HAProxy to it, and finds `outcome`.
+    /// Spawns a fake control loop that reports `outcome` for the next configuration.
     fn bring(store: &LocalConfigStore, outcome: Result<(), String>) -> tokio::task::JoinHandle<()> {
-        let (store, mut newest) = (store.clone(), store.watch());
+        let (store, mut changes) = (store.clone(), store.watch());
         tokio::spawn(async move {
-            newest.changed().await.unwrap();
-            let digest = newest.borrow().as_ref().map(|own| own.digest()).unwrap();
+            changes.changed().await.unwrap();
+            let digest = changes.borrow().as_ref().map(|config| config.digest()).unwrap();
             store.tell(digest, outcome);
         })
     }
 
     #[tokio::test]
-    async fn what_was_given_is_there_after_a_restart_until_it_is_given_up() {
+    async fn local_config_survives_restart_until_removed() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("own.json");
         let store = LocalConfigStore::open(path.clone()).unwrap();
         assert!(store.newest().is_none());
-        let bringing = bring(&store, Ok(()));
+        let fake_loop = bring(&store, Ok(()));
         store.give(own("version: 1")).await.unwrap();
-        bringing.await.unwrap();
+        fake_loop.await.unwrap();
 
-        let again = LocalConfigStore::open(path.clone()).unwrap();
-        assert_eq!(again.newest(), store.newest());
-        let document = again.newest().unwrap().document().unwrap();
+        let reopened = LocalConfigStore::open(path.clone()).unwrap();
+        assert_eq!(reopened.newest(), store.newest());
+        let document = reopened.newest().unwrap().document().unwrap();
         assert_eq!(
             (document.revision(), document.body()),
             (Revision::OWN, "version: 1")
         );
-        assert!(again.give_up().await.unwrap().is_some());
-        assert!(again.give_up().await.unwrap().is_none());
+        assert!(reopened.give_up().await.unwrap().is_some());
+        assert!(reopened.give_up().await.unwrap().is_none());
         assert!(LocalConfigStore::open(path).unwrap().newest().is_none());
     }
 
     #[tokio::test]
-    async fn what_haproxy_does_not_take_leaves_what_was_before() {
+    async fn rejected_config_restores_previous_one() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("own.json");
         let store = LocalConfigStore::open(path.clone()).unwrap();
-        let bringing = bring(&store, Ok(()));
+        let fake_loop = bring(&store, Ok(()));
         store.give(own("version: 1")).await.unwrap();
-        bringing.await.unwrap();
-        let bringing = bring(&store, Err("a port is taken".into()));
+        fake_loop.await.unwrap();
+        let fake_loop = bring(&store, Err("a port is taken".into()));
         let error = store.give(own("version: 1 # b")).await.unwrap_err();
-        bringing.await.unwrap();
+        fake_loop.await.unwrap();
         assert!(error.to_string().contains("a port is taken"), "{error}");
         for store in [store, LocalConfigStore::open(path).unwrap()] {
             assert_eq!(store.newest().unwrap().spec, "version: 1");
@@ -286,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_cannot_be_read_is_no_reason_to_follow_the_fleet() {
+    fn corrupt_file_fails_instead_of_following_fleet() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("own.json");
         for text in [

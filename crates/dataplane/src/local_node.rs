@@ -12,20 +12,16 @@ use crate::metrics::ApplyMetrics;
 use crate::reloads::ReloadLog;
 use crate::renderer::Renderer;
 
-/// The handles on this node's data plane. Clones share them.
+/// Handles to this node's data plane. Clones share the same state.
 #[derive(Clone)]
 pub struct LocalNode {
-    /// The fleet that the node belongs to.
     pub fleet: Fleet,
-    /// The path from specs to its configuration.
     pub renderer: Renderer,
-    /// The spec that it runs instead of the fleet's, if any.
+    /// The spec that replaces the fleet's on this node, if any.
     pub local_config: LocalConfigStore,
-    /// Recent reloads, and requests for another.
+    /// Recent reloads and pending reload requests.
     pub reloads: ReloadLog,
-    /// Counters of the changes to HAProxy.
     pub metrics: ApplyMetrics,
-    /// The last observation of HAProxy.
     pub last_seen: watch::Sender<LastSeen>,
 }
 
@@ -42,23 +38,24 @@ impl LocalNode {
         }
     }
 
-    /// What clients have of this node's HAProxy. Whatever tells how many connections, requests and errors there are has it from here.
+    /// Returns the traffic counters of this node's HAProxy, including old processes. This is the single source for all
+    /// reported connection, request and error counts.
     ///
     /// # Errors
-    /// When HAProxy runs but does not answer.
+    /// Fails if HAProxy is running but does not respond.
     pub async fn figures(&self) -> Result<NodeFigures, RuntimeError> {
-        let figures = self.renderer.inspector.figures().await?;
-        Ok(figures.with(&self.last_seen.borrow().old_processes))
+        let traffic = self.renderer.inspector.figures().await?;
+        Ok(traffic.with(&self.last_seen.borrow().old_processes))
     }
 }
 
-/// What only the node itself knows of its HAProxy: too much, and changing too fast, for gossip.
+/// The last observed details of HAProxy that are too large or change too often for gossip.
 #[derive(Debug, Clone, Default)]
 pub struct LastSeen {
-    /// Processes that are still finishing, oldest first.
+    /// Old processes that are still draining connections, oldest first.
     pub old_processes: Vec<OldProcess>,
-    /// What was found changed behind the agent's back and was put right.
+    /// External changes to HAProxy that the agent detected and reverted.
     pub drift: Vec<String>,
-    /// The overrides that it has.
+    /// The revision of the overrides that HAProxy has applied.
     pub overrides: Option<Revision>,
 }

@@ -8,9 +8,10 @@ use hafleet_cluster::View;
 use hafleet_model::spec::{Network, NetworkList};
 use hafleet_model::{NodeId, Spec};
 
-/// The shortest IPv4 and IPv6 prefixes that `hafleet block` accepts. A wider network is probably a typo.
+/// The shortest IPv4 and IPv6 prefixes that `hafleet block add` accepts. A wider network is probably a typo.
 const WIDEST_BLOCK: (u8, u8) = (8, 32);
-/// The same for deny lists. Lists of countries and hijacked networks contain whole allocations, which can be much wider.
+/// The shortest prefixes in deny lists. Lists of countries and hijacked networks contain whole allocations, which can
+/// be much wider.
 const WIDEST_LIST_ENTRY: (u8, u8) = (4, 12);
 
 /// The addresses that must not be denied by accident.
@@ -78,7 +79,7 @@ impl LockoutGuard {
         if network.contains_all_of_ipv4() {
             return Some("it contains all IPv4 clients".to_owned());
         }
-        if let Some((node, address)) = self.nodes.iter().find(|(_, at)| network.contains(*at)) {
+        if let Some((node, address)) = self.nodes.iter().find(|(_, node_address)| network.contains(*node_address)) {
             return Some(format!("{address} is the load balancer {node}"));
         }
         if network.address().is_loopback()
