@@ -81,7 +81,7 @@ impl ReloadLog {
     /// Reads the log at `file`. One that cannot be read is begun anew: it is for people, and nothing rests on it.
     pub fn open(file: PathBuf) -> Self {
         let reloads = read(&file).unwrap_or_else(|error| {
-            tracing::warn!(%error, file = %file.display(), "the log of reloads is begun anew");
+            tracing::warn!(%error, file = %file.display(), "cannot read the reload log; starting a new one");
             VecDeque::new()
         });
         Self {
@@ -127,7 +127,7 @@ impl ReloadLog {
             reloads: self.reloads.borrow().clone(),
         };
         if let Err(error) = write(&self.file, &written) {
-            tracing::warn!(%error, file = %self.file.display(), "the log of reloads was not written");
+            tracing::warn!(%error, file = %self.file.display(), "cannot write the reload log");
         }
     }
 
@@ -144,7 +144,7 @@ fn read(file: &Path) -> std::io::Result<VecDeque<Reload>> {
     };
     match written.version {
         VERSION => Ok(written.reloads),
-        version => Err(std::io::Error::other(format!("it is of version {version}"))),
+        version => Err(std::io::Error::other(format!("unsupported format version {version}"))),
     }
 }
 

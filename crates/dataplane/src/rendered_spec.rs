@@ -325,7 +325,7 @@ fn lockouts(spec: &Spec, newest: Option<&Spec>, view: &View) -> Vec<Finding> {
 /// What discovery found does not go with the spec, which is no fault of the spec.
 fn of_endpoints(findings: &Findings) -> Finding {
     let words = format!(
-        "what discovery found does not go with this spec, and nodes would keep the endpoints that they have: {findings}"
+        "the discovered endpoints conflict with this spec, so nodes would keep their current endpoints: {findings}"
     );
     Finding::new("", words)
 }

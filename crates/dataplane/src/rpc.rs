@@ -26,7 +26,7 @@ pub async fn reload(
     if local.renderer.is_witness {
         return Err(Failure::invalid(
             "node_id",
-            format!("{node} is a witness, which has no HAProxy"),
+            format!("{node} is a witness and does not run HAProxy"),
         )
         .into());
     }
@@ -34,7 +34,7 @@ pub async fn reload(
     let reload = tokio::time::timeout(PATIENCE, local.reloads.ask()).await;
     let reload = reload.map_err(|_| {
         Failure::TimedOut(format!(
-            "{node} has made no new process within {} s: `hafleet node show {node}` says what it has and why",
+            "{node} did not reload HAProxy within {} s; run `hafleet node show {node}` for its state and the cause",
             PATIENCE.as_secs()
         ))
     })?;
@@ -54,7 +54,7 @@ pub async fn follow_fleet(
     let given_up = local.local_config.give_up().await;
     let given_up = given_up.map_err(|error| Failure::Internal(error.to_string()))?;
     if let Some(own) = &given_up {
-        tracing::info!(was = own.words(), "this node follows the fleet again");
+        tracing::info!(was = own.words(), "removed the local configuration; following the fleet's spec again");
     }
     Ok(Response::new(v1::FollowFleetResponse {
         node_id: local.fleet.node.to_string(),
@@ -99,7 +99,7 @@ fn files(local: &LocalNode, spec: &str) -> Vec<v1::OwnFile> {
         let content = content.and_then(|content| {
             let rest = left.checked_sub(content.len());
             left =
-                rest.ok_or_else(|| "the files of this node are too large together".to_owned())?;
+                rest.ok_or_else(|| "the total size of this node's files exceeds the limit".to_owned())?;
             Ok(content)
         });
         v1::OwnFile {

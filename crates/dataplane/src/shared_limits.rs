@@ -64,7 +64,8 @@ impl SharedLimits {
         let small = spec.shared_limits().filter(|(_, most)| *most < among);
         let small = small.map(|(path, most)| {
             let message = format!(
-                "{most} for {among} load balancers: each of them takes at least one, so the server can get {among} connections at once"
+                "a limit of {most} is too low for {among} load balancers: each allows at least one \
+                 connection, so the server can receive {among} concurrent connections"
             );
             Finding::new(path, message)
         });
@@ -153,7 +154,7 @@ mod tests {
         assert_eq!(in_service(&view(None, &dead), none, 0), 5);
         let drained = |node: &NodeId| ["n1", "n2"].contains(&node.as_str());
         let others = in_service(&view(led, &|_, _| {}), drained, 0);
-        assert_eq!(others, 3, "n3, n4 and the drained one itself");
+        assert_eq!(others, 3, "n3, n4 and this node, although it is drained");
         let witness = |number, member: &mut Member| {
             Arc::make_mut(&mut member.report).is_witness = number == 4;
         };

@@ -26,7 +26,8 @@ pub(crate) fn faults(spec: &Spec, view: &View) -> Vec<Finding> {
         let ip = address.ip?;
         let owner = owner(view, ip)?;
         let message = format!(
-            "{ip} is {owner}'s own address, and has to stay there: give one that no machine has"
+            "{ip} is {owner}'s own address and cannot be a virtual IP; use an address that is not \
+             assigned to any machine"
         );
         Some(Finding::new(format!("addresses[{index}].ip"), message))
     });
@@ -43,8 +44,8 @@ pub(crate) fn warnings(spec: &Spec, newest: Option<&Spec>, view: &View) -> Vec<F
         let own = &view.own()?.report.id;
         Networks::read().interface(ip).is_none().then(|| {
             let message = format!(
-                "{own} has no interface in the network of {ip}, and will not have it: unless other load balancers do, give an \
-                 address of their network"
+                "{own} has no interface in the network of {ip} and cannot hold this virtual IP; \
+                 unless another load balancer can, use an address in the load balancers' network"
             );
             Finding::new(format!("addresses[{index}].ip"), message)
         })
