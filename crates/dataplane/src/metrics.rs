@@ -1,4 +1,4 @@
-//! How often HAProxy was changed since the agent started, and how that went.
+//! Counts and durations of the changes applied to HAProxy since the agent started.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use hafleet_kit::Step;
 use hafleet_model::report::Change;
 use parking_lot::Mutex;
 
-/// Counts, shared between the loop that changes HAProxy and who shows them.
+/// Counters that the control loop updates and the metrics exporters read. Clones share the same state.
 #[derive(Debug, Clone, Default)]
 pub struct ApplyMetrics(Arc<Mutex<Counts>>);
 
@@ -19,31 +19,30 @@ struct Counts {
     drift: u64,
 }
 
-/// Changes of one kind.
+/// The totals for one kind of change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counted {
     pub done: u64,
     pub failed: u64,
-    /// All of them together.
+    /// The total duration of all attempts.
     pub took: Duration,
 }
 
 impl ApplyMetrics {
-    /// Counts a change that was tried.
-    pub(crate) fn tried(&self, change: Change, was_done: bool, took: Duration) {
+    /// Records one apply attempt. Attempts with nothing to change are ignored.
+    pub(crate) fn tried(&self, change: Change, succeeded: bool, duration: Duration) {
         if change == Change::Nothing {
             return;
         }
         let mut counts = self.0.lock();
-        let counted = counts.by_change.entry(change.as_str()).or_default();
-        match was_done {
-            true => counted.done += 1,
-            false => counted.failed += 1,
+        let totals = counts.by_change.entry(change.as_str()).or_default();
+        match succeeded {
+            true => totals.done += 1,
+            false => totals.failed += 1,
         }
-        counted.took += took;
+        totals.took += duration;
     }
 
-    /// Counts how long the steps of an apply took.
     pub(crate) fn took(&self, steps: &[Step]) {
         let mut counts = self.0.lock();
         for step in steps {
@@ -51,23 +50,23 @@ impl ApplyMetrics {
         }
     }
 
-    /// How long each step took in all.
+    /// Returns the total time spent in each step.
     pub fn steps(&self) -> BTreeMap<&'static str, Duration> {
         self.0.lock().by_step.clone()
     }
 
-    /// Counts what somebody had changed and was put back.
+    /// Counts external changes that the agent reverted.
     pub(crate) fn corrected(&self, drift: usize) {
         let mut counts = self.0.lock();
         counts.drift = counts.drift.saturating_add(drift as u64);
     }
 
-    /// All kinds of which there was one.
+    /// Returns the totals for each kind of change that has occurred.
     pub fn counted(&self) -> BTreeMap<&'static str, Counted> {
         self.0.lock().by_change.clone()
     }
 
-    /// How much was put back.
+    /// Returns the number of external changes that the agent has reverted.
     pub fn drift(&self) -> u64 {
         self.0.lock().drift
     }

@@ -1,120 +1,121 @@
-//! The addresses that this machine has, as Linux tells them in `/proc/net`.
+//! This machine's addresses and networks, read from Linux's `/proc/net`.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
-/// All of them, but for those on loopback, and link-local ones, which come and go with each container.
+/// Returns this machine's addresses, except loopback addresses and link-local ones, which change with every container.
 pub fn machine_addresses() -> BTreeSet<IpAddr> {
     let read = |file| fs::read_to_string(file).unwrap_or_default();
-    let (four, six) = (read("/proc/net/fib_trie"), read("/proc/net/if_inet6"));
-    let four = of_routes(&four).into_iter();
-    let four = four.filter(|four| !four.is_loopback() && !four.is_link_local());
-    let six = of_interfaces(&six).into_iter();
-    let six = six.filter(|six| !six.is_loopback() && !six.is_unicast_link_local());
-    four.map(IpAddr::from)
-        .chain(six.map(IpAddr::from))
+    let (ipv4, ipv6) = (read("/proc/net/fib_trie"), read("/proc/net/if_inet6"));
+    let ipv4 = of_routes(&ipv4).into_iter();
+    let ipv4 = ipv4.filter(|ipv4| !ipv4.is_loopback() && !ipv4.is_link_local());
+    let ipv6 = of_interfaces(&ipv6).into_iter();
+    let ipv6 = ipv6.filter(|ipv6| !ipv6.is_loopback() && !ipv6.is_unicast_link_local());
+    ipv4.map(IpAddr::from)
+        .chain(ipv6.map(IpAddr::from))
         .collect()
 }
 
-/// The networks that the machine is in, with their lengths and interfaces.
+/// The directly connected networks, each as address, prefix length and interface name.
 pub struct Networks(Vec<(IpAddr, u8, String)>);
 
 impl Networks {
-    /// Reads them from `/proc/net`.
+    /// Reads the networks from `/proc/net`.
     pub fn read() -> Self {
         let read = |file| fs::read_to_string(file).unwrap_or_default();
         Self::of(&read("/proc/net/route"), &read("/proc/net/if_inet6"))
     }
 
     fn of(routes: &str, interfaces: &str) -> Self {
-        let four = routes.lines().filter_map(|line| {
+        let ipv4 = routes.lines().filter_map(|line| {
             let fields: Vec<_> = line.split_whitespace().collect();
-            let [name, to, gateway, .., mask, _, _, _] = *fields.as_slice() else {
+            let [name, destination, gateway, .., mask, _, _, _] = *fields.as_slice() else {
                 return None;
             };
-            let number = |text| Some(u32::from_str_radix(text, 16).ok()?.swap_bytes());
-            let length = number(mask)?.leading_ones().try_into().ok()?;
-            let is_near = number(gateway)? == 0 && length > 0;
-            is_near.then_some((Ipv4Addr::from(number(to)?).into(), length, name.to_owned()))
+            let parse_hex = |text| Some(u32::from_str_radix(text, 16).ok()?.swap_bytes());
+            let prefix_len = parse_hex(mask)?.leading_ones().try_into().ok()?;
+            let is_on_link = parse_hex(gateway)? == 0 && prefix_len > 0;
+            is_on_link.then_some((Ipv4Addr::from(parse_hex(destination)?).into(), prefix_len, name.to_owned()))
         });
-        let six = interfaces.lines().filter_map(|line| {
+        let ipv6 = interfaces.lines().filter_map(|line| {
             let fields: Vec<_> = line.split_whitespace().collect();
-            let [address, _, length, _, _, name] = *fields.as_slice() else {
+            let [address, _, prefix_len, _, _, name] = *fields.as_slice() else {
                 return None;
             };
             let address = u128::from_str_radix(address, 16).ok()?;
-            let length = u8::from_str_radix(length, 16).ok()?;
-            Some((Ipv6Addr::from(address).into(), length, name.to_owned()))
+            let prefix_len = u8::from_str_radix(prefix_len, 16).ok()?;
+            Some((Ipv6Addr::from(address).into(), prefix_len, name.to_owned()))
         });
-        let is_plain = |name: &str| {
+        let is_usable_name = |name: &str| {
             name != "lo"
                 && name
                     .chars()
                     .all(|c| c.is_ascii_alphanumeric() || "-_.:".contains(c))
         };
         Self(
-            four.chain(six)
-                .filter(|(.., name)| is_plain(name))
+            ipv4.chain(ipv6)
+                .filter(|(.., name)| is_usable_name(name))
                 .collect(),
         )
     }
 
-    /// The interface in whose network `address` is; of several, the one of the smallest.
+    /// Returns the interface whose network contains `address`. The longest prefix wins.
     pub fn interface(&self, address: IpAddr) -> Option<&str> {
-        let has_it = |(network, length, _): &&(IpAddr, u8, String)| match (address, network) {
-            (IpAddr::V4(one), IpAddr::V4(other)) => {
-                *length < 32
-                    && (one.to_bits() ^ other.to_bits()).leading_zeros() >= (*length).into()
+        let contains_address = |(network, prefix_len, _): &&(IpAddr, u8, String)| match (address, network) {
+            (IpAddr::V4(target), IpAddr::V4(prefix)) => {
+                *prefix_len < 32
+                    && (target.to_bits() ^ prefix.to_bits()).leading_zeros() >= (*prefix_len).into()
             }
-            (IpAddr::V6(one), IpAddr::V6(other)) => {
-                *length < 128
-                    && (one.to_bits() ^ other.to_bits()).leading_zeros() >= (*length).into()
+            (IpAddr::V6(target), IpAddr::V6(prefix)) => {
+                *prefix_len < 128
+                    && (target.to_bits() ^ prefix.to_bits()).leading_zeros() >= (*prefix_len).into()
             }
             _ => false,
         };
-        let found = self
+        let best_match = self
             .0
             .iter()
-            .filter(has_it)
-            .max_by_key(|(_, length, _)| *length);
-        found.map(|(.., name)| &**name)
+            .filter(contains_address)
+            .max_by_key(|(_, prefix_len, _)| *prefix_len);
+        best_match.map(|(.., name)| &**name)
     }
 }
 
-/// Addresses of IPv4: each leaf of the tree of routes that leads to the machine alone.
+/// Extracts the local IPv4 addresses, which are the `/32 host LOCAL` leaves of `/proc/net/fib_trie`.
 fn of_routes(tree: &str) -> Vec<Ipv4Addr> {
-    let (mut leaf, mut own) = (None::<Ipv4Addr>, Vec::new());
+    let (mut leaf, mut local) = (None::<Ipv4Addr>, Vec::new());
     for line in tree.lines().map(str::trim) {
         match line.strip_prefix("|-- ") {
             Some(address) => leaf = address.parse().ok(),
-            None if line == "/32 host LOCAL" => own.extend(leaf),
+            None if line == "/32 host LOCAL" => local.extend(leaf),
             None => {}
         }
     }
-    own
+    local
 }
 
-/// Addresses of IPv6: the first word of each line, in hexadecimal.
+/// Extracts the IPv6 addresses from `/proc/net/if_inet6`, where each line starts with one in hexadecimal.
 fn of_interfaces(table: &str) -> Vec<Ipv6Addr> {
-    let words = table.lines().filter_map(|line| line.split(' ').next());
-    let addresses = words.filter_map(|word| u128::from_str_radix(word, 16).ok());
+    let fields = table.lines().filter_map(|line| line.split(' ').next());
+    let addresses = fields.filter_map(|field| u128::from_str_radix(field, 16).ok());
     addresses.map(Ipv6Addr::from_bits).collect()
 }
 
-/// Whether the machine has `address`, though programs may be let listen on others too (`ip_nonlocal_bind`): it sends from there to itself.
+/// Returns whether `address` is assigned to this machine. A successful bind proves nothing with `ip_nonlocal_bind`, so
+/// this checks that the kernel uses `address` as the source of packets sent to it.
 pub fn has_address(address: IpAddr) -> bool {
     source_for(SocketAddr::new(address, 9)) == Some(address)
 }
 
-/// From which address the machine would send to `other`. Nothing is sent.
-pub fn source_for(other: SocketAddr) -> Option<IpAddr> {
-    let any: IpAddr = match other {
+/// Returns the source address that the kernel would use to reach `destination`. No packet is sent.
+pub fn source_for(destination: SocketAddr) -> Option<IpAddr> {
+    let any: IpAddr = match destination {
         SocketAddr::V4(_) => std::net::Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => std::net::Ipv6Addr::UNSPECIFIED.into(),
     };
     let socket = UdpSocket::bind((any, 0)).ok()?;
-    socket.connect(other).ok()?;
+    socket.connect(destination).ok()?;
     Some(socket.local_addr().ok()?.ip())
 }
 
@@ -123,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_is_in_the_network_of_an_interface() {
+    fn interface_is_chosen_by_longest_prefix() {
         let routes = "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n\
                       eth0\t00000000\t010200C0\t0003\t0\t0\t0\t00000000\t0\t0\t0\n\
                       eth0\t000200C0\t00000000\t0001\t0\t0\t0\t00FFFFFF\t0\t0\t0\n\
@@ -148,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_read_as_linux_tells_them() {
+    fn parses_addresses_from_proc_net() {
         let tree = "Local:\n  +-- 0.0.0.0/0 3 0 5\n     |-- 192.0.2.0\n        /24 link UNICAST\n     |-- 192.0.2.2\n        /32 host LOCAL\n     |-- 192.0.2.255\n        /32 link BROADCAST\n";
         assert_eq!(of_routes(tree), [Ipv4Addr::new(192, 0, 2, 2)]);
         let table = "20010db8000000000000000000000007 04 40 00 82     eth0\n?\n";

@@ -1,8 +1,8 @@
-//! The reloads of this node's HAProxy: how soon the next may come, and what became of the last ones.
+//! Rate limiting and history of HAProxy reloads.
 //!
-//! Changes that need a new process are coalesced: after one reload the next waits for the interval, with some jitter
-//! so that a fleet does not reload in step, and takes the newest spec then. The last hundred are kept on disk, so
-//! that a restart of the agent does not forget them.
+//! Changes that need a new process are coalesced: each reload waits for the minimum interval and then applies the
+//! latest spec. Jitter keeps the nodes from reloading simultaneously. The last 100 reloads are stored on disk to
+//! survive agent restarts.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -16,29 +16,26 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// How many reloads are kept.
 const KEPT: usize = 100;
-/// The version of the file.
 const VERSION: u32 = 1;
-/// The jitter, as a part of the interval.
+/// The maximum jitter, as a fraction of the interval.
 const JITTER: f64 = 0.2;
 
-/// One reload, or start, of HAProxy.
+/// A record of one HAProxy reload or start.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reload {
-    /// Counted up from 1 on each node.
+    /// A per-node sequence number, starting at 1.
     pub id: u64,
-    /// When it began, in milliseconds since 1970 by this node's clock.
+    /// The start time in Unix milliseconds, by this node's clock.
     pub at_ms: i64,
-    /// The spec that it was for.
+    /// The revision of the spec that was being applied.
     pub revision: Revision,
-    /// Why a new process was needed.
+    /// The reason why a new process was needed.
     pub reason: String,
-    /// How the old process handed over, and why that way; none when there was no old one.
+    /// The handover method and the reason for choosing it, or `None` if there was no old process.
     pub handover: Option<String>,
-    /// How long it took, in milliseconds.
     pub(crate) took_ms: u64,
-    /// The new process, or why there is none and the old one goes on.
+    /// The PID of the new process, or the error. After an error, the old process keeps serving.
     pub(crate) outcome: Result<u32, String>,
 }
 
@@ -61,24 +58,24 @@ impl From<Reload> for v1::Reload {
     }
 }
 
-/// The file as written.
+/// The on-disk format of the log.
 #[derive(Debug, Serialize, Deserialize)]
 struct Written {
     version: u32,
     reloads: VecDeque<Reload>,
 }
 
-/// The last reloads, shared between the loop that makes them and the API that shows them and asks for more.
+/// Recent reloads, shared between the control loop, which performs them, and the API, which lists and requests them.
 #[derive(Debug, Clone)]
 pub struct ReloadLog {
     file: PathBuf,
     reloads: watch::Sender<VecDeque<Reload>>,
-    /// How often somebody asked for one.
+    /// The total number of reload requests.
     asked: watch::Sender<u64>,
 }
 
 impl ReloadLog {
-    /// Reads the log at `file`. One that cannot be read is begun anew: it is for people, and nothing rests on it.
+    /// Opens the log at `file`. An unreadable log is discarded, because it is only informational.
     pub fn open(file: PathBuf) -> Self {
         let reloads = read(&file).unwrap_or_else(|error| {
             tracing::warn!(%error, file = %file.display(), "cannot read the reload log; starting a new one");
@@ -91,29 +88,29 @@ impl ReloadLog {
         }
     }
 
-    /// Asks for a reload though nothing else does, and waits for what becomes of the next one.
+    /// Forces a reload, and returns the record of the next reload when it finishes.
     pub async fn ask(&self) -> Reload {
         let mut reloads = self.reloads.subscribe();
         self.request();
-        let made = reloads.changed().await;
-        let reload = reloads.borrow().back().cloned().filter(|_| made.is_ok());
+        let changed = reloads.changed().await;
+        let reload = reloads.borrow().back().cloned().filter(|_| changed.is_ok());
         match reload {
             Some(reload) => reload,
             None => std::future::pending().await,
         }
     }
 
-    /// Asks for a reload, and does not wait for it.
+    /// Forces a reload without waiting for it.
     pub fn request(&self) {
         self.asked.send_modify(|count| *count += 1);
     }
 
-    /// How often somebody asked for a reload, and when it is asked again.
+    /// Subscribes to the total number of reload requests.
     pub fn asked(&self) -> watch::Receiver<u64> {
         self.asked.subscribe()
     }
 
-    /// Adds a reload; its id is given here.
+    /// Assigns the next ID to `reload`, appends it and persists the log.
     pub fn add(&self, reload: Reload) {
         self.reloads.send_modify(|reloads| {
             let id = reloads.back().map_or(1, |last| last.id.saturating_add(1));
@@ -122,47 +119,46 @@ impl ReloadLog {
                 reloads.pop_front();
             }
         });
-        let written = Written {
+        let contents = Written {
             version: VERSION,
             reloads: self.reloads.borrow().clone(),
         };
-        if let Err(error) = write(&self.file, &written) {
+        if let Err(error) = write(&self.file, &contents) {
             tracing::warn!(%error, file = %self.file.display(), "cannot write the reload log");
         }
     }
 
-    /// The last reloads, newest first.
     pub fn newest_first(&self) -> Vec<Reload> {
         self.reloads.borrow().iter().rev().cloned().collect()
     }
 }
 
 fn read(file: &Path) -> std::io::Result<VecDeque<Reload>> {
-    let written: Written = match std::fs::read(file) {
+    let contents: Written = match std::fs::read(file) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(VecDeque::new()),
         text => serde_json::from_slice(&text?)?,
     };
-    match written.version {
-        VERSION => Ok(written.reloads),
+    match contents.version {
+        VERSION => Ok(contents.reloads),
         version => Err(std::io::Error::other(format!("unsupported format version {version}"))),
     }
 }
 
-fn write(path: &Path, written: &Written) -> std::io::Result<()> {
-    file::write(path, &serde_json::to_vec(written)?, file::PRIVATE)
+fn write(path: &Path, contents: &Written) -> std::io::Result<()> {
+    file::write(path, &serde_json::to_vec(contents)?, file::PRIVATE)
 }
 
-/// When the next reload may begin.
+/// Enforces the minimum interval between reloads.
 #[derive(Debug)]
 pub struct ReloadPace {
     interval: Duration,
     not_before: Option<Instant>,
-    /// When the last process has taught the next one its tables.
+    /// The time by which the previous process has transferred its stick tables to the new one.
     taught: Option<Instant>,
 }
 
 impl ReloadPace {
-    /// At most one reload in `interval`.
+    /// Creates a limiter that allows at most one reload per `interval`.
     pub fn new(interval: Duration) -> Self {
         Self {
             interval,
@@ -171,22 +167,24 @@ impl ReloadPace {
         }
     }
 
-    /// When a reload may begin that is wanted at `now`; none when at once.
+    /// Returns the earliest time for the next reload, or `None` if it may start at `now`.
     pub fn wait(&self, now: Instant) -> Option<Instant> {
         self.not_before.filter(|not_before| *not_before > now)
     }
 
-    /// The same for one that ends a trial, which waits for nothing but tables.
+    /// Like [`Self::deferred_until`], for a reload that replaces a canary's candidate. It waits only for the stick
+    /// table transfer.
     pub(crate) fn wait_to_go_back(&self, now: Instant) -> Option<Instant> {
-        self.taught.filter(|taught| *taught > now)
+        self.taught.filter(|synced_at| *synced_at > now)
     }
 
-    /// A reload has begun at `now`, after which `least` has to pass. `chance` is from 0 to 1 and decides the jitter.
-    pub(crate) fn reloaded(&mut self, now: Instant, least: Duration, chance: f64) {
-        let interval = self.interval.max(least);
-        let jitter = interval.mul_f64(JITTER * chance.clamp(0.0, 1.0));
+    /// Records a reload that started at `now`. The next one waits for at least `table_sync_timeout`. `random`, between
+    /// 0 and 1, determines the jitter.
+    pub(crate) fn reloaded(&mut self, now: Instant, table_sync_timeout: Duration, random: f64) {
+        let interval = self.interval.max(table_sync_timeout);
+        let jitter = interval.mul_f64(JITTER * random.clamp(0.0, 1.0));
         self.not_before = Some(now + interval + jitter);
-        self.taught = Some(now + least);
+        self.taught = Some(now + table_sync_timeout);
     }
 }
 
@@ -212,17 +210,17 @@ mod tests {
     }
 
     #[test]
-    fn the_last_hundred_survive_a_restart() {
+    fn last_hundred_reloads_survive_restart() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("reloads.json");
         let log = ReloadLog::open(file.clone());
         for sequence in 1..=103 {
             log.add(reload(sequence));
         }
-        let kept = ReloadLog::open(file).newest_first();
-        assert_eq!((kept.len(), kept[0].id, kept[99].id), (100, 103, 4));
+        let entries = ReloadLog::open(file).newest_first();
+        assert_eq!((entries.len(), entries[0].id, entries[99].id), (100, 103, 4));
         assert_eq!(
-            kept[0],
+            entries[0],
             Reload {
                 id: 103,
                 ..reload(103)
@@ -231,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_cannot_be_read_is_begun_anew() {
+    fn corrupt_log_is_discarded() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("reloads.json");
         for text in ["", "{", "{\"version\":9,\"reloads\":[]}", "\u{0}"] {
@@ -241,17 +239,17 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_reload_waits_for_the_interval_after_the_last() {
-        let mut pace = ReloadPace::new(Duration::from_secs(2));
+    async fn reloads_respect_minimum_interval() {
+        let mut limiter = ReloadPace::new(Duration::from_secs(2));
         let now = Instant::now();
-        assert_eq!(pace.wait(now), None);
-        pace.reloaded(now, Duration::ZERO, 0.5);
-        assert_eq!(pace.wait(now), Some(now + Duration::from_millis(2_200)));
-        assert_eq!(pace.wait_to_go_back(now), None);
-        assert_eq!(pace.wait(now + Duration::from_millis(2_200)), None);
-        let least = Duration::from_secs(6);
-        pace.reloaded(now, least, 0.0);
-        assert_eq!(pace.wait(now), Some(now + least));
-        assert_eq!(pace.wait_to_go_back(now), Some(now + least));
+        assert_eq!(limiter.wait(now), None);
+        limiter.reloaded(now, Duration::ZERO, 0.5);
+        assert_eq!(limiter.wait(now), Some(now + Duration::from_millis(2_200)));
+        assert_eq!(limiter.wait_to_go_back(now), None);
+        assert_eq!(limiter.wait(now + Duration::from_millis(2_200)), None);
+        let table_sync_timeout = Duration::from_secs(6);
+        limiter.reloaded(now, table_sync_timeout, 0.0);
+        assert_eq!(limiter.wait(now), Some(now + table_sync_timeout));
+        assert_eq!(limiter.wait_to_go_back(now), Some(now + table_sync_timeout));
     }
 }

@@ -1,4 +1,4 @@
-//! A proposed spec, examined and rendered as this node would run it.
+//! Validates a proposed spec and renders it as this node would run it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,41 +19,41 @@ use crate::renderer::Renderer;
 use crate::server_overrides::ServerOverrides;
 use crate::vip_checks;
 
-/// Whose text it is.
+/// The source of a spec, which determines the checks that apply to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SpecOrigin {
-    /// The fleet's, which has it in its history: it counts as it is.
+    /// A spec from the fleet's history. The checks for proposals are skipped.
     Stored,
-    /// Somebody's of this standing, who proposes it.
+    /// A proposal from a caller with this permission.
     Proposed(Standing),
-    /// The same of one who may apply it, and wants it whatever its tests say.
+    /// A proposal from a caller who may apply it and has chosen to skip its routing tests.
     Untested,
 }
 
 impl SpecOrigin {
-    /// Of one who may apply it, and wants it so or only if its tests pass.
-    pub fn to_apply(without_tests: bool) -> Self {
-        match without_tests {
+    /// Returns the origin for a caller who may apply the spec, with or without routing tests.
+    pub fn to_apply(skip_tests: bool) -> Self {
+        match skip_tests {
             true => Self::Untested,
             false => Self::Proposed(Standing::MayApply),
         }
     }
 
-    /// What it may have HAProxy see.
+    /// Returns the permission that determines what HAProxy may read in the sandbox.
     fn standing(self) -> Standing {
         match self {
             Self::Stored | Self::Untested => Standing::MayApply,
-            Self::Proposed(standing) => standing,
+            Self::Proposed(permission) => permission,
         }
     }
 }
 
 impl Renderer {
-    /// Reads, validates and renders `text`, with what discovery found and what operators ask of servers. That has no say
-    /// in whether it is valid.
+    /// Parses, validates and renders `text` with the current endpoints and overrides. Neither affects whether the spec
+    /// is valid.
     ///
     /// # Errors
-    /// What is wrong with it, or why this node cannot say.
+    /// Fails if the spec is invalid, or if this node cannot sync its certificate files.
     pub fn read(&self, text: &str, origin: SpecOrigin) -> Result<RenderedSpec, Failure> {
         let loaded = self
             .fleet
@@ -61,80 +61,81 @@ impl Renderer {
             .read_text(text)
             .map_err(Failure::InvalidSpec)?;
         let mut advice = Vec::new();
-        let newest = self.fleet.specs.newest();
-        let newest = newest.as_ref().map(|newest| &newest.spec);
+        let current = self.fleet.specs.newest();
+        let current = current.as_ref().map(|current| &current.spec);
         if origin != SpecOrigin::Stored {
-            occupy(|| spec::examine(&loaded, origin.standing(), newest))
+            occupy(|| spec::examine(&loaded, origin.standing(), current))
                 .map_err(Failure::InvalidSpec)?;
-            advice = spec::advice(&loaded.spec, newest);
+            advice = spec::advice(&loaded.spec, current);
             let view = self.fleet.view();
-            advice.extend(vip_checks::warnings(&loaded.spec, newest, &view));
-            advice.extend(occupy(|| lockouts(&loaded.spec, newest, &view)));
-            let faults = vip_checks::faults(&loaded.spec, &view).into_iter();
-            let faults: Vec<_> = faults.map(|fault| loaded.locate(fault)).collect();
-            if !faults.is_empty() {
-                return Err(Failure::InvalidSpec(Findings(faults)));
+            advice.extend(vip_checks::warnings(&loaded.spec, current, &view));
+            advice.extend(occupy(|| lockouts(&loaded.spec, current, &view)));
+            let errors = vip_checks::faults(&loaded.spec, &view).into_iter();
+            let errors: Vec<_> = errors.map(|diagnostic| loaded.locate(diagnostic)).collect();
+            if !errors.is_empty() {
+                return Err(Failure::InvalidSpec(Findings(errors)));
             }
         }
-        let brought = self.certificates.bring();
-        brought.map_err(|error| Failure::Internal(with_causes(&error)))?;
+        let synced = self.certificates.bring();
+        synced.map_err(|error| Failure::Internal(with_causes(&error)))?;
         let overrides = ServerOverrides::from(&self.fleet.overrides.holding());
-        let mut candidate = occupy(|| self.rendered(loaded, origin.standing(), &overrides))?;
+        let mut rendered = occupy(|| self.rendered(loaded, origin.standing(), &overrides))?;
         if origin.standing() == Standing::MayLook {
-            candidate.check_evaluated_files(newest)?;
+            rendered.check_evaluated_files(current)?;
         }
-        candidate.is_tested = matches!(origin, SpecOrigin::Proposed(_));
-        let advice = candidate.locate(advice);
-        candidate.warnings.extend(advice);
-        Ok(candidate)
+        rendered.is_tested = matches!(origin, SpecOrigin::Proposed(_));
+        let advice = rendered.locate(advice);
+        rendered.warnings.extend(advice);
+        Ok(rendered)
     }
 
-    /// The fleet's own spec; none where there is none, or this node cannot have it.
+    /// Returns the fleet's current spec, or `None` if there is none or this node cannot render it.
     pub fn current(&self) -> Option<RenderedSpec> {
         let document = self.fleet.specs.document()?;
         self.read(document.body(), SpecOrigin::Stored).ok()
     }
 
-    /// The fleet's spec, and what some nodes run in its place; without those that this node cannot have.
+    /// Returns the fleet's current spec and the candidate of a rollout in progress, omitting any that this node cannot
+    /// render.
     pub fn all_current(&self) -> impl Iterator<Item = RenderedSpec> {
-        let tried = self.fleet.rollout();
-        let tried = tried.and_then(|(_, text)| self.read(&text, SpecOrigin::Stored).ok());
-        self.current().into_iter().chain(tried)
+        let candidate = self.fleet.rollout();
+        let candidate = candidate.and_then(|(_, text)| self.read(&text, SpecOrigin::Stored).ok());
+        self.current().into_iter().chain(candidate)
     }
 
     fn rendered(
         &self,
         loaded: Arc<LoadedSpec>,
-        standing: Standing,
+        permission: Standing,
         overrides: &ServerOverrides,
     ) -> Result<RenderedSpec, Failure> {
         let render = |spec| self.compose(&loaded, spec, overrides);
-        let known = self.resolver.known();
-        let own = self.with_endpoints(&loaded, &Endpoints::default(), &known);
-        let alone = render(own.clone()).map_err(Failure::InvalidSpec)?;
-        let found = self.fleet.endpoints.newest().found;
-        let has_found = *found.endpoints != Endpoints::default();
-        let with_found = has_found.then(|| self.with_endpoints(&loaded, &found.endpoints, &known));
-        let (spec, rendered, alone, problem) = match with_found.filter(|spec| *spec != own) {
-            None => (own, alone, None, None),
+        let addresses = self.resolver.known();
+        let static_spec = self.with_endpoints(&loaded, &Endpoints::default(), &addresses);
+        let without_endpoints = render(static_spec.clone()).map_err(Failure::InvalidSpec)?;
+        let discovered = self.fleet.endpoints.newest().found;
+        let has_endpoints = *discovered.endpoints != Endpoints::default();
+        let merged_spec = has_endpoints.then(|| self.with_endpoints(&loaded, &discovered.endpoints, &addresses));
+        let (spec, rendered, without_endpoints, endpoints_warning) = match merged_spec.filter(|spec| *spec != static_spec) {
+            None => (static_spec, without_endpoints, None, None),
             Some(spec) => match render(spec.clone()) {
-                Ok(rendered) => (spec, rendered, Some(alone), None),
-                Err(findings) => (spec, alone, None, Some(of_endpoints(&findings))),
+                Ok(rendered) => (spec, rendered, Some(without_endpoints), None),
+                Err(diagnostics) => (spec, without_endpoints, None, Some(of_endpoints(&diagnostics))),
             },
         };
-        let mut warnings = known.agents.warnings(&loaded.spec);
+        let mut warnings = addresses.agents.warnings(&loaded.spec);
         warnings.extend(self.shared_limits.warnings(&loaded.spec));
-        let misplaced = misplaced(&loaded.spec, &found.endpoints, &known).into_iter();
+        let misplaced = misplaced(&loaded.spec, &discovered.endpoints, &addresses).into_iter();
         warnings.extend(misplaced.map(|item| Finding::new("load_balancers", item.to_string())));
-        let warnings = warnings.into_iter().map(|finding| loaded.locate(finding));
-        let warnings = problem.into_iter().chain(warnings).collect();
+        let warnings = warnings.into_iter().map(|diagnostic| loaded.locate(diagnostic));
+        let warnings = endpoints_warning.into_iter().chain(warnings).collect();
         Ok(RenderedSpec {
-            standing,
+            standing: permission,
             is_tested: false,
             loaded,
             spec,
             rendered,
-            alone,
+            alone: without_endpoints,
             warnings,
         })
     }
@@ -142,36 +143,34 @@ impl Renderer {
 
 /// A valid spec and its configuration for this node.
 pub struct RenderedSpec {
-    /// Decides what HAProxy may read in the sandbox.
+    /// The permission that determines what HAProxy may read in the sandbox.
     pub standing: Standing,
-    /// Whether its own tests count.
+    /// Whether the spec's routing tests must pass.
     pub is_tested: bool,
     loaded: Arc<LoadedSpec>,
-    /// With the servers and services that discovery found.
+    /// The spec, merged with discovered servers and services.
     pub spec: Spec,
-    /// Of that.
     rendered: Rendered,
-    /// Without them; none where that is the same.
+    /// The configuration without discovered endpoints, or `None` if it equals `rendered`.
     alone: Option<Rendered>,
-    /// What is to be known of it before HAProxy is asked, such as why it cannot have them.
+    /// The warnings found before HAProxy's check, such as a conflict with the discovered endpoints.
     warnings: Vec<Finding>,
 }
 
 impl RenderedSpec {
-    /// The configuration.
     pub fn rendered(&self) -> &Rendered {
         &self.rendered
     }
 
     /// Rejects the spec if it changes a file that HAProxy does not treat as plain data.
-    fn check_evaluated_files(&self, newest: Option<&Spec>) -> Result<(), Failure> {
+    fn check_evaluated_files(&self, current: Option<&Spec>) -> Result<(), Failure> {
         let renderings = [&self.rendered].into_iter().chain(&self.alone);
         let files = renderings.flat_map(Rendered::given);
         let evaluated: BTreeSet<_> = files
             .filter(|file| !file.is_data())
             .map(GivenFile::name)
             .collect();
-        spec::check_evaluated_files(&self.loaded, newest, |name| evaluated.contains(name))
+        spec::check_evaluated_files(&self.loaded, current, |name| evaluated.contains(name))
             .map_err(Failure::InvalidSpec)
     }
 
@@ -180,86 +179,87 @@ impl RenderedSpec {
         features.check(&self.loaded).map_err(Failure::InvalidSpec)
     }
 
-    /// Asks HAProxy itself, which has the last word; returns what is to be known of it.
+    /// Validates the configuration with HAProxy and returns all warnings. An error that only the endpoints cause
+    /// becomes a warning.
     pub async fn check(&self, inspector: &Inspector) -> Result<Vec<Finding>, Failure> {
         let mut warnings = self.warnings.clone();
-        let standing = self.standing;
-        let checked = inspector.check_for(&self.rendered, standing).await;
-        let checked = match (checked, &self.alone) {
-            (Err(CheckError::Invalid(findings)), Some(alone)) => {
-                let checked = inspector.check_for(alone, standing).await;
-                if checked.is_ok() {
-                    warnings.push(of_endpoints(&findings));
+        let permission = self.standing;
+        let result = inspector.check_for(&self.rendered, permission).await;
+        let result = match (result, &self.alone) {
+            (Err(CheckError::Invalid(diagnostics)), Some(without_endpoints)) => {
+                let result = inspector.check_for(without_endpoints, permission).await;
+                if result.is_ok() {
+                    warnings.push(of_endpoints(&diagnostics));
                 }
-                checked
+                result
             }
-            (checked, _) => checked,
+            (result, _) => result,
         };
-        match checked {
-            Ok(findings) => {
-                warnings.extend(self.locate(findings));
+        match result {
+            Ok(diagnostics) => {
+                warnings.extend(self.locate(diagnostics));
                 Ok(warnings)
             }
-            Err(CheckError::Invalid(findings)) => {
-                Err(Failure::InvalidSpec(Findings(self.locate(findings.0))))
+            Err(CheckError::Invalid(diagnostics)) => {
+                Err(Failure::InvalidSpec(Findings(self.locate(diagnostics.0))))
             }
             Err(error) => Err(Failure::Internal(with_causes(&error))),
         }
     }
 
-    /// Which ways the requests of `tests` take, in their order; of one that cannot be made, why.
+    /// Traces the route of each request in `tests`, in order. An entry is an error if its request could not be sent.
     pub async fn ways(
         &self,
         inspector: &Inspector,
         tests: &[RouteTest],
     ) -> Result<Vec<Result<Way, String>>, Failure> {
-        let locate = |finding| self.loaded.locate(finding);
+        let locate = |diagnostic| self.loaded.locate(diagnostic);
         match inspector.ways(self.subject(), tests).await {
-            Ok(ways) => Ok(ways
+            Ok(traces) => Ok(traces
                 .into_iter()
-                .map(|way| way.map(|way| way.located(locate)))
+                .map(|trace| trace.map(|trace| trace.located(locate)))
                 .collect()),
-            Err(CheckError::Invalid(findings)) => {
-                Err(Failure::InvalidSpec(Findings(self.locate(findings.0))))
+            Err(CheckError::Invalid(diagnostics)) => {
+                Err(Failure::InvalidSpec(Findings(self.locate(diagnostics.0))))
             }
             Err(error) => Err(Failure::Internal(with_causes(&error))),
         }
     }
 
-    /// Whether it has tests that count, and differs from the fleet's `newest` spec in more than servers.
-    pub fn needs_tests(&self, newest: Option<&Spec>) -> bool {
+    /// Returns whether the spec has enforced routing tests and differs from the `current` spec in more than its
+    /// servers.
+    pub fn needs_tests(&self, current: Option<&Spec>) -> bool {
         let spec = &self.loaded.spec;
         self.is_tested
             && !spec.tests.is_empty()
-            && !newest.is_some_and(|newest| spec.is_like_but_for_servers(newest))
+            && !current.is_some_and(|current| spec.is_like_but_for_servers(current))
     }
 
-    /// Has HAProxy say whether requests take the ways that the spec's tests want. Returns the rules that no test reaches, if there are
-    /// tests.
+    /// Runs the spec's routing tests with HAProxy, if they are enforced. Returns the rules that no test covers.
     ///
     /// # Errors
-    /// All tests that fail.
+    /// Returns a diagnostic for each failed test.
     pub async fn test(&self, inspector: &Inspector) -> Result<Vec<Finding>, Failure> {
         let tests = &self.loaded.spec.tests;
         if tests.is_empty() || !self.is_tested {
             return Ok(Vec::new());
         }
         match self.judge(inspector).await? {
-            (faults, unreached) if faults.is_empty() => Ok(unreached),
-            (faults, _) => Err(Failure::InvalidSpec(Findings(faults))),
+            (failures, uncovered) if failures.is_empty() => Ok(uncovered),
+            (failures, _) => Err(Failure::InvalidSpec(Findings(failures))),
         }
     }
 
-    /// The tests that fail, whether or not they count, and the rules that none of them reaches.
+    /// Runs the routing tests even if they are not enforced. Returns the failures and the rules that no test covers.
     pub async fn judge(
         &self,
         inspector: &Inspector,
     ) -> Result<(Vec<Finding>, Vec<Finding>), Failure> {
         let tests = &self.loaded.spec.tests;
-        let ways = self.ways(inspector, tests).await?;
-        let faults = self.locate(dry_run::faults(tests, &ways));
-        let unreached = dry_run::unreached(self.subject(), &ways);
-        Ok((faults, self.locate(unreached)))
+        let traces = self.ways(inspector, tests).await?;
+        let failures = self.locate(dry_run::faults(tests, &traces));
+        let uncovered = dry_run::unreached(self.subject(), &traces);
+        Ok((failures, self.locate(uncovered)))
     }
 
     fn subject(&self) -> Subject<'_> {
@@ -270,47 +270,47 @@ impl RenderedSpec {
         }
     }
 
-    /// What is to be known of it, where HAProxy need not be asked.
+    /// Returns all warnings if the result of HAProxy's check is cached.
     pub fn known_warnings(&self, inspector: &Inspector) -> Option<Vec<Finding>> {
-        let known = inspector.known_warnings(&self.rendered)?;
+        let cached = inspector.known_warnings(&self.rendered)?;
         let warnings = self.warnings.iter().cloned();
-        Some(warnings.chain(self.locate(known)).collect())
+        Some(warnings.chain(self.locate(cached)).collect())
     }
 
-    /// What it would take to run it here.
+    /// Plans the steps that would apply this spec to the local HAProxy.
     pub async fn plan(&self, inspector: &Inspector) -> Result<Plan, String> {
         let plan = inspector.plan(&self.rendered).await;
         plan.map_err(|error| with_causes(&error))
     }
 
-    /// Whether it binds a port that `newest` does not.
-    pub fn binds_more_than(&self, newest: Option<&Self>) -> bool {
-        let known = newest.map_or(&[][..], |newest| newest.rendered.listeners());
-        let mut wanted = self.rendered.listeners().iter();
-        wanted.any(|listener| !known.contains(listener))
+    /// Returns whether this spec has a listener that `current` does not have.
+    pub fn binds_more_than(&self, current: Option<&Self>) -> bool {
+        let existing = current.map_or(&[][..], |current| current.rendered.listeners());
+        let mut desired = self.rendered.listeners().iter();
+        desired.any(|listener| !existing.contains(listener))
     }
 
-    /// Those of such ports that another program of this machine has.
-    pub fn taken_ports(&self, inspector: &Inspector, newest: Option<&Self>) -> Vec<Finding> {
-        let known = newest.map_or(&[][..], |newest| newest.rendered.listeners());
-        self.locate(inspector.taken_ports(&self.rendered, known))
+    /// Returns a diagnostic for each new listener whose port another program on this machine uses.
+    pub fn taken_ports(&self, inspector: &Inspector, current: Option<&Self>) -> Vec<Finding> {
+        let existing = current.map_or(&[][..], |current| current.rendered.listeners());
+        self.locate(inspector.taken_ports(&self.rendered, existing))
     }
 
-    fn locate(&self, findings: Vec<Finding>) -> Vec<Finding> {
-        findings
+    fn locate(&self, diagnostics: Vec<Finding>) -> Vec<Finding> {
+        diagnostics
             .into_iter()
-            .map(|finding| self.loaded.locate(finding))
+            .map(|diagnostic| self.loaded.locate(diagnostic))
             .collect()
     }
 }
 
 /// Warns about the new and changed deny lists of `spec` that lock out all clients, a node or a trusted proxy.
-fn lockouts(spec: &Spec, newest: Option<&Spec>, view: &View) -> Vec<Finding> {
+fn lockouts(spec: &Spec, current: Option<&Spec>, view: &View) -> Vec<Finding> {
     let guard = LockoutGuard::new(view, Some(spec));
-    let stored_lists = newest.map(Spec::deny_lists).unwrap_or_default();
+    let stored_lists = current.map(Spec::deny_lists).unwrap_or_default();
     let warning = |name: &str| {
         let file = spec.files.get(name)?;
-        let stored = newest.and_then(|newest| newest.files.get(name));
+        let stored = current.and_then(|current| current.files.get(name));
         if stored_lists.contains(name) && stored == Some(file) {
             return None;
         }
@@ -322,10 +322,10 @@ fn lockouts(spec: &Spec, newest: Option<&Spec>, view: &View) -> Vec<Finding> {
     spec.deny_lists().into_iter().filter_map(warning).collect()
 }
 
-/// What discovery found does not go with the spec, which is no fault of the spec.
-fn of_endpoints(findings: &Findings) -> Finding {
-    let words = format!(
-        "the discovered endpoints conflict with this spec, so nodes would keep their current endpoints: {findings}"
+/// Builds the warning for discovered endpoints that conflict with the spec. The spec itself remains valid.
+fn of_endpoints(diagnostics: &Findings) -> Finding {
+    let message = format!(
+        "the discovered endpoints conflict with this spec, so nodes would keep their current endpoints: {diagnostics}"
     );
-    Finding::new("", words)
+    Finding::new("", message)
 }

@@ -37,12 +37,12 @@ pub struct Renderer {
 }
 
 impl Renderer {
-    /// Creates the renderer of a load balancer that has its machine to itself.
+    /// Creates the renderer for a load balancer that is the only node on its machine.
     pub fn new(fleet: Fleet, inspector: Inspector, data_dir: &Path) -> Self {
-        let guarded = fleet.clone();
+        let guard_fleet = fleet.clone();
         let guard = move || {
-            let (view, newest) = (guarded.view(), guarded.specs.newest());
-            LockoutGuard::new(&view, newest.as_ref().map(|newest| &newest.spec))
+            let (view, latest) = (guard_fleet.view(), guard_fleet.specs.newest());
+            LockoutGuard::new(&view, latest.as_ref().map(|latest| &latest.spec))
         };
         Self {
             resolver: HostResolver::new(&fleet.cluster, inspector.clone()),
@@ -59,15 +59,16 @@ impl Renderer {
         }
     }
 
-    /// `loaded` with the servers and services of `endpoints`, as far as their places are `known` to be no agent's.
+    /// Merges the servers and services of `endpoints` into the spec. Uses `addresses` to exclude those that point to an
+    /// agent's port.
     pub(crate) fn with_endpoints(
         &self,
         loaded: &LoadedSpec,
         endpoints: &Endpoints,
-        known: &Known,
+        addresses: &Known,
     ) -> Spec {
         let zone = self.inspector.node().zone.as_deref();
-        let mut spec = places::compose(&loaded.spec, endpoints, zone, known);
+        let mut spec = places::compose(&loaded.spec, endpoints, zone, addresses);
         if self.shares_machine {
             let binds = spec.frontends.iter_mut();
             let binds = binds.flat_map(|frontend| &mut frontend.binds);
@@ -78,10 +79,11 @@ impl Renderer {
         spec
     }
 
-    /// The configuration of `spec`, which `loaded` became with endpoints, and of what operators ask of its servers.
+    /// Applies overrides, shared limits and address lists to `spec`, and renders it. `spec` is `loaded` after merging
+    /// the endpoints.
     ///
     /// # Errors
-    /// What cannot be rendered, and where it was written.
+    /// Returns the rendering errors with their locations in the text of `loaded`.
     pub(crate) fn compose(
         &self,
         loaded: &LoadedSpec,
@@ -92,8 +94,8 @@ impl Renderer {
         self.shared_limits.divide(&mut spec);
         self.lists.bring(&mut spec);
         let mut rendered = self.inspector.render(spec).map_err(|error| {
-            let findings = error.0.0.into_iter().map(|finding| loaded.locate(finding));
-            Findings(findings.collect())
+            let diagnostics = error.0.0.into_iter().map(|diagnostic| loaded.locate(diagnostic));
+            Findings(diagnostics.collect())
         })?;
         overrides.ask_states(&mut rendered);
         Ok(rendered)

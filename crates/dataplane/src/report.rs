@@ -1,20 +1,20 @@
-//! What a node's report says of its configuration, short enough for gossip.
+//! The data plane's part of the node report, kept small enough for gossip.
 
 use hafleet_cluster::View;
 use hafleet_model::Revision;
 use hafleet_model::report::{ApplyState, Tries};
 
-/// The longest reason that is published, in bytes; gossip carries it.
+/// The maximum length of an error in gossip.
 const MAX_REASON_BYTES: usize = 800;
 
-/// What others are told of `state`: a node that runs a configuration of its own has applied no revision.
+/// Returns `state` as reported to other nodes. A node with a local configuration reports no applied revision.
 pub(crate) fn told(state: &ApplyState) -> ApplyState {
-    let known = |revision: &Revision| *revision != Revision::OWN;
+    let is_fleet_revision = |revision: &Revision| *revision != Revision::OWN;
     match state {
         ApplyState::Applying { revision }
         | ApplyState::Applied { revision, .. }
         | ApplyState::Failed { revision, .. }
-            if !known(revision) =>
+            if !is_fleet_revision(revision) =>
         {
             ApplyState::Waiting
         }
@@ -25,13 +25,13 @@ pub(crate) fn told(state: &ApplyState) -> ApplyState {
         } => ApplyState::Failed {
             revision: *revision,
             error: error.clone(),
-            running: running.filter(known),
+            running: running.filter(is_fleet_revision),
         },
         other => other.clone(),
     }
 }
 
-/// The beginning of `reason` in one line, short enough to be published.
+/// Joins the lines of `reason` and truncates the result to `MAX_REASON_BYTES`.
 pub(crate) fn shorten(reason: &str) -> String {
     let line = reason
         .lines()
@@ -49,7 +49,7 @@ pub(crate) fn shorten(reason: &str) -> String {
     format!("{}…", &line[..end])
 }
 
-/// The spec and the endpoints that HAProxy runs, its process, and the canary spec that replaces the fleet's.
+/// The running spec revision, endpoints revision, HAProxy PID and canary state of a node.
 pub type Runs = (
     Option<Revision>,
     Option<Revision>,
@@ -57,16 +57,16 @@ pub type Runs = (
     Option<Tries>,
 );
 
-/// Returns what this node reports to be running.
+/// Returns the running state from this node's own report.
 pub fn runs(view: &View) -> Runs {
-    let own = view.own().map(|own| &own.report);
-    own.map_or_else(Runs::default, |own| {
-        let process = own.data_plane.pid;
+    let report = view.own().map(|report| &report.report);
+    report.map_or_else(Runs::default, |report| {
+        let pid = report.data_plane.pid;
         (
-            own.apply.running(),
-            own.endpoints.applied,
-            process,
-            own.tries,
+            report.apply.running(),
+            report.endpoints.applied,
+            pid,
+            report.tries,
         )
     })
 }
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_configuration_of_its_own_is_no_revision_that_a_node_runs() {
+    fn local_config_is_not_reported_as_revision() {
         let spec = "2.5".parse().unwrap();
         let applied = |revision| ApplyState::Applied {
             revision,
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_published_reason_is_one_short_line() {
+    fn reason_is_shortened_to_one_line() {
         assert_eq!(shorten("a\n  b\n"), "a; b");
         let long = shorten(&"ü".repeat(1_000));
         assert!(long.len() <= MAX_REASON_BYTES + '…'.len_utf8() && long.ends_with('…'));

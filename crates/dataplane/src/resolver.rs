@@ -1,5 +1,7 @@
-//! What this node knows of places: where agents of the fleet listen, and the addresses of the host names that instances of load
-//! balancers have. HAProxy gets those as addresses, so that none that was looked up leads where no program may lead it.
+//! Resolves the host names of ELB instances, and tracks the addresses on which the fleet's agents listen.
+//!
+//! HAProxy receives resolved addresses instead of names, so that DNS cannot direct traffic to a forbidden destination
+//! such as an agent's port.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -15,16 +17,16 @@ use hafleet_query::{RowKind, Statistics};
 use hafleet_state::{Activation, Outcome, Pace, Reconcile, SpecCache};
 use tokio::sync::watch;
 
-/// Names are looked up again at this pace.
+/// The interval and backoff for resolving host names again.
 pub const PACE: Pace = Pace::every_ms(30_000).backoff_ms(5_000, 30_000);
 
-/// How long a change waits for the addresses of new names.
+/// How long a change waits for a host name to resolve.
 const LOOK_UP: Duration = Duration::from_secs(2);
 
-/// Host names and their addresses; none where nobody knows one.
+/// The address of each host name, or `None` if the name has never resolved.
 pub(crate) type Names = BTreeMap<String, Option<IpAddr>>;
 
-/// What is known of places. Cheap to clone; all clones are one.
+/// A cache of resolved host names. Clones share the same state.
 #[derive(Clone)]
 pub struct HostResolver {
     view: watch::Receiver<Arc<View>>,
@@ -49,92 +51,92 @@ impl HostResolver {
         }
     }
 
-    /// Changes whenever a name has another address.
+    /// Subscribes to changes in the resolved addresses.
     pub(crate) fn changes(&self) -> watch::Receiver<Names> {
         self.names.subscribe()
     }
 
-    /// Looks up the host names in `spec` that are new.
+    /// Resolves the host names in `spec` that are not cached yet.
     pub async fn look_up(&self, spec: &Spec) {
         let mut names = host_names(spec);
         names.retain(|name| !self.names.borrow().contains_key(name));
         self.renew(names).await;
     }
 
-    /// Looks up `names`. One that is not found has the address that it had, of an earlier agent too.
+    /// Resolves `names`. A name that fails keeps its previous address, which after an agent restart is read from the
+    /// running HAProxy.
     async fn renew(&self, names: BTreeSet<String>) {
         if names.is_empty() {
             return;
         }
-        let found = join_all(names.into_iter().map(look_up)).await;
-        let mut known = self.names.borrow().clone();
-        let is_new =
-            |(name, found): &(String, Vec<IpAddr>)| found.is_empty() && !known.contains_key(name);
-        let served = match found.iter().any(is_new) {
+        let results = join_all(names.into_iter().map(look_up)).await;
+        let mut cache = self.names.borrow().clone();
+        let is_new_and_unresolved =
+            |(name, addresses): &(String, Vec<IpAddr>)| addresses.is_empty() && !cache.contains_key(name);
+        let running = match results.iter().any(is_new_and_unresolved) {
             true => self.served().await,
             false => BTreeMap::new(),
         };
-        for (name, found) in found {
-            let before = known.get(&name).copied().flatten();
-            let before = before.or_else(|| served.get(&name).copied());
-            // One of several is as good as the others.
-            let stays = before.filter(|before| found.is_empty() || found.contains(before));
-            known.insert(name, stays.or_else(|| found.first().copied()));
+        for (name, addresses) in results {
+            let previous = cache.get(&name).copied().flatten();
+            let previous = previous.or_else(|| running.get(&name).copied());
+            // Keep the previous address while DNS still returns it, because all addresses of a name are equivalent.
+            let retained = previous.filter(|previous| addresses.is_empty() || addresses.contains(previous));
+            cache.insert(name, retained.or_else(|| addresses.first().copied()));
         }
         self.names.send_if_modified(|names| {
-            let is_other = *names != known;
-            *names = known;
-            is_other
+            let has_changed = *names != cache;
+            *names = cache;
+            has_changed
         });
     }
 
-    /// The addresses of the servers that HAProxy has, by their names.
+    /// Returns the addresses of the running HAProxy's servers, by server name.
     async fn served(&self) -> BTreeMap<String, IpAddr> {
-        let words = self.inspector.words(RowKind::Server.mask(), false).await;
-        let page = words
+        let response = self.inspector.words(RowKind::Server.mask(), false).await;
+        let page = response
             .ok()
             .flatten()
-            .and_then(|words| Statistics::parse(&words.stat).ok());
+            .and_then(|response| Statistics::parse(&response.stat).ok());
         let Some(page) = page else {
             return BTreeMap::new();
         };
         let rows = page.of(RowKind::Server);
-        let served = rows.filter_map(|row| {
-            let place: SocketAddr = row.field("addr")?.parse().ok()?;
-            Some((row.service().to_owned(), place.ip()))
+        let addresses = rows.filter_map(|row| {
+            let address: SocketAddr = row.field("addr")?.parse().ok()?;
+            Some((row.service().to_owned(), address.ip()))
         });
-        served.collect()
+        addresses.collect()
     }
 }
 
-/// Where the agents of all nodes in `view` listen.
+/// Returns the addresses on which the agents in `view` listen.
 pub fn agents(view: &View) -> AgentPorts {
     AgentPorts::of(view.members.iter().map(|member| &*member.report))
 }
 
-/// The addresses that `name` has now, in HAProxy's order of preference.
+/// Resolves `name` and sorts its addresses with IPv4 first, as HAProxy prefers. Returns no addresses on failure.
 async fn look_up(name: String) -> (String, Vec<IpAddr>) {
-    let found = tokio::time::timeout(LOOK_UP, tokio::net::lookup_host((name.as_str(), 0))).await;
-    let found = found.ok().and_then(Result::ok);
-    let mut found: Vec<_> = found
+    let result = tokio::time::timeout(LOOK_UP, tokio::net::lookup_host((name.as_str(), 0))).await;
+    let resolved = result.ok().and_then(Result::ok);
+    let mut addresses: Vec<_> = resolved
         .into_iter()
         .flatten()
-        .map(|found| found.ip())
+        .map(|address| address.ip())
         .collect();
-    found.sort_by_key(IpAddr::is_ipv6);
-    (name, found)
+    addresses.sort_by_key(IpAddr::is_ipv6);
+    (name, addresses)
 }
 
-/// Follows the names in the fleet's spec.
+/// Periodically resolves the host names in the fleet's spec.
 pub struct ResolverLoop {
     places: HostResolver,
     specs: SpecCache,
 }
 
 impl ResolverLoop {
-    /// Creates the loop, which updates `places`.
-    pub fn new(places: HostResolver, specs: SpecCache) -> Self {
-        Self { places, specs }
+    pub fn new(resolver: HostResolver, specs: SpecCache) -> Self {
+        Self { places: resolver, specs }
     }
 }
 
@@ -146,9 +148,9 @@ impl Reconcile for ResolverLoop {
             return Outcome::Inert("the fleet has no spec yet");
         };
         let names = host_names(&spec.spec);
-        // Silently: a name that is not there any more changes nothing.
-        self.places.names.send_if_modified(|known| {
-            known.retain(|name, _| names.contains(name));
+        // Do not notify subscribers, because dropping an unused name does not change the configuration.
+        self.places.names.send_if_modified(|cache| {
+            cache.retain(|name, _| names.contains(name));
             false
         });
         self.places.renew(names).await;
@@ -164,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_agents_ports_are_those_that_it_tells_and_the_usual_ones_of_who_tells_none() {
+    fn agent_ports_come_from_report_or_defaults() {
         let report = |id: &str, address: &str, ports: Option<&[u16]>| NodeReport {
             ports: ports.map(|ports| ports.iter().copied().collect()),
             data_address: [192, 0, 2, 99].into(),
@@ -176,8 +178,8 @@ mod tests {
             report("old", "192.0.2.2:7450", None),
         ];
         let ports = AgentPorts::of(&reports);
-        let at = |place: &str| ports.at(place.parse().unwrap()).map(ToString::to_string);
-        for (place, node) in [
+        let owner_of = |socket_address: &str| ports.at(socket_address.parse().unwrap()).map(ToString::to_string);
+        for (socket_address, node) in [
             ("192.0.2.1:7000", Some("new")),
             ("192.0.2.99:7000", Some("new")),
             ("172.17.0.1:7000", Some("new")),
@@ -187,15 +189,15 @@ mod tests {
             ("192.0.2.2:7450", Some("old")),
             ("192.0.2.2:7000", None),
         ] {
-            assert_eq!(at(place).as_deref(), node, "{place}");
+            assert_eq!(owner_of(socket_address).as_deref(), node, "{socket_address}");
         }
     }
 
     #[tokio::test]
-    async fn what_looks_like_a_name_has_the_address_that_the_system_reads() {
+    async fn numeric_host_names_resolve_to_ip_addresses() {
         for name in ["127.1", "2130706433", "0x7f.1"] {
-            let (_, found) = look_up(name.to_owned()).await;
-            assert_eq!(found, [IpAddr::from([127, 0, 0, 1])], "{name}");
+            let (_, addresses) = look_up(name.to_owned()).await;
+            assert_eq!(addresses, [IpAddr::from([127, 0, 0, 1])], "{name}");
         }
     }
 }

@@ -12,10 +12,11 @@ use tonic::{Request, Response};
 
 use crate::local_node::LocalNode;
 
-/// How long a reload may take, with the pause after the one before it. It fits in the 30 s that clients give a call.
+/// The time allowed for a reload, including the minimum interval after the previous one. It fits within the clients' 30
+/// s deadline.
 const PATIENCE: Duration = Duration::from_secs(24);
 
-/// A new HAProxy process because somebody asks for one.
+/// Forces a reload of HAProxy, and approves any address lists that are held back.
 pub async fn reload(
     local: &LocalNode,
     request: Request<v1::ReloadNodeRequest>,
@@ -44,69 +45,69 @@ pub async fn reload(
     }))
 }
 
-/// The fleet's spec again in place of a configuration that this node alone has.
+/// Removes this node's local configuration, so that it runs the fleet's spec again.
 pub async fn follow_fleet(
     local: &LocalNode,
     request: Request<v1::FollowFleetRequest>,
 ) -> Answer<v1::FollowFleetResponse> {
     this_node(&request.get_ref().node_id)?;
     note(&request).about(local.fleet.node.as_str());
-    let given_up = local.local_config.give_up().await;
-    let given_up = given_up.map_err(|error| Failure::Internal(error.to_string()))?;
-    if let Some(own) = &given_up {
-        tracing::info!(was = own.words(), "removed the local configuration; following the fleet's spec again");
+    let removed = local.local_config.give_up().await;
+    let removed = removed.map_err(|error| Failure::Internal(error.to_string()))?;
+    if let Some(config) = &removed {
+        tracing::info!(was = config.words(), "removed the local configuration; following the fleet's spec again");
     }
     Ok(Response::new(v1::FollowFleetResponse {
         node_id: local.fleet.node.to_string(),
-        given_up: given_up.map(|own| own.report(None).into()),
+        given_up: removed.map(|config| config.report(None).into()),
     }))
 }
 
-/// What this node runs in place of the fleet's spec.
+/// Returns this node's local configuration, if any, with the files that it references.
 pub async fn own_configuration(
     local: &LocalNode,
     request: Request<v1::GetOwnConfigurationRequest>,
 ) -> Answer<v1::GetOwnConfigurationResponse> {
     this_node(&request.get_ref().node_id)?;
     note(&request).about(local.fleet.node.as_str());
-    let own = local.local_config.newest();
-    let files = own.as_ref().map(|own| occupy(|| files(local, own.spec())));
+    let config = local.local_config.newest();
+    let files = config.as_ref().map(|config| occupy(|| files(local, config.spec())));
     Ok(Response::new(v1::GetOwnConfigurationResponse {
         node_id: local.fleet.node.to_string(),
         files: files.unwrap_or_default(),
-        spec: own
+        spec: config
             .as_ref()
-            .map(|own| own.spec().to_owned())
+            .map(|config| config.spec().to_owned())
             .unwrap_or_default(),
-        own_configuration: own.map(|own| own.report(None).into()),
+        own_configuration: config.map(|config| config.report(None).into()),
     }))
 }
 
-/// The files that the haproxy.cfg in `spec` names and a spec can have, if there is one.
+/// Reads the files that the spec's `haproxy_cfg` references, limited to the kinds that a spec can embed.
 fn files(local: &LocalNode, spec: &str) -> Vec<v1::OwnFile> {
     let text = spec::load(spec)
         .ok()
         .and_then(|loaded| loaded.spec.haproxy_cfg);
-    let named = local
+    let referenced = local
         .renderer
         .inspector
         .files_named_in(&text.unwrap_or_default());
-    // So that they fit in one answer.
-    let mut left = SpecFile::MAX_BYTES;
-    let files = named.into_iter().filter(|file| file.kind.is_for_spec());
+    // Limit the total size, so that all files fit in one response.
+    let mut remaining_bytes = SpecFile::MAX_BYTES;
+    let files = referenced.into_iter().filter(|file| file.kind.is_for_spec());
     let files = files.map(|file| {
         let content = file.read(Readers::Everybody);
         let content = content.and_then(|content| {
-            let rest = left.checked_sub(content.len());
-            left =
-                rest.ok_or_else(|| "the total size of this node's files exceeds the limit".to_owned())?;
+            let after_file = remaining_bytes.checked_sub(content.len());
+            remaining_bytes =
+                after_file.ok_or_else(|| "the total size of this node's files exceeds the limit".to_owned())?;
             Ok(content)
         });
         v1::OwnFile {
             name: file.name,
             found: Some(match content {
                 Ok(content) => Found::Content(content),
-                Err(fault) => Found::Fault(fault),
+                Err(error) => Found::Fault(error),
             }),
         }
     });

@@ -1,4 +1,4 @@
-//! Applies the overrides of server states and weights to what is rendered.
+//! Applies server state and weight overrides during rendering.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,30 +9,28 @@ use hafleet_model::{Overrides, Revision, Spec};
 use hafleet_state::Timed;
 use tokio::time::Instant;
 
-/// What is asked at one moment.
+/// A snapshot of the overrides that are in effect.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Asked {
-    /// By which revision.
+    /// The revision of the overrides document.
     pub(crate) revision: Option<Revision>,
-    /// Of servers.
     pub(crate) servers: ServerOverrides,
-    /// When some of it is over.
+    /// The time at which the next override expires.
     pub(crate) next_expiry: Option<Instant>,
 }
 
 impl From<Timed<Overrides>> for Asked {
-    /// What holds now.
     fn from(stored: Timed<Overrides>) -> Self {
-        let holding = stored.holding();
+        let active = stored.holding();
         Self {
             revision: stored.revision,
-            servers: ServerOverrides::from(&holding),
-            next_expiry: holding.next_expiry().and_then(|ms| stored.clock.moment(ms)),
+            servers: ServerOverrides::from(&active),
+            next_expiry: active.next_expiry().and_then(|ms| stored.clock.moment(ms)),
         }
     }
 }
 
-/// What is asked of servers by hand at one moment, without who and why.
+/// The overridden state and weight of each server, without authors and comments.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ServerOverrides {
     asked: BTreeMap<ServerPath, (Option<AdminState>, Option<u16>)>,
@@ -40,18 +38,18 @@ pub(crate) struct ServerOverrides {
 
 impl From<&Overrides> for ServerOverrides {
     fn from(overrides: &Overrides) -> Self {
-        let asked = |(path, server): (&ServerPath, &ServerOverride)| {
+        let to_entry = |(path, server): (&ServerPath, &ServerOverride)| {
             (path.clone(), (server.state, server.weight))
         };
         Self {
-            asked: overrides.servers.iter().map(asked).collect(),
+            asked: overrides.servers.iter().map(to_entry).collect(),
         }
     }
 }
 
 impl ServerOverrides {
-    /// Gives servers of `spec` the weights that are asked of them. Templates get the weights that the spec has: what
-    /// they make of servers is theirs.
+    /// Applies the weight overrides to `spec`. A spec with a template is left unchanged, because the template controls
+    /// its server lines.
     pub(crate) fn weigh(&self, spec: &mut Spec) {
         if spec.template.is_some() {
             return;
@@ -67,14 +65,15 @@ impl ServerOverrides {
         }
     }
 
-    /// What somebody did to a server before there was an agent is over when its state is asked for here.
-    pub(crate) fn release(&self, by_hand: &ByHand) {
+    /// Discards the manual state, set before the agent took over HAProxy, of each server that now has a state override.
+    pub(crate) fn release(&self, manual_states: &ByHand) {
         for (path, _) in self.asked.iter().filter(|(_, (state, _))| state.is_some()) {
-            by_hand.release(&path.backend, &path.server);
+            manual_states.release(&path.backend, &path.server);
         }
     }
 
-    /// Asks the states of servers that `rendered` has. The others may come back, so what is asked of them is kept.
+    /// Applies the state overrides to the servers in `rendered`. Overrides of absent servers are retained, because
+    /// those servers may return.
     pub(crate) fn ask_states(&self, rendered: &mut Rendered) {
         for (path, (state, _)) in &self.asked {
             if let Some(state) = state {
@@ -96,7 +95,7 @@ backends: [{name: app, servers: [{name: s1, address: 192.0.2.1, port: 80}, {name
 ";
 
     #[test]
-    fn weights_are_laid_over_servers_that_are_there_and_no_others() {
+    fn weight_overrides_apply_only_to_existing_servers() {
         let server = ServerOverride {
             state: None,
             weight: Some(7),

@@ -1,4 +1,5 @@
-//! How many load balancers share what a spec allows the whole fleet. Each works it out from what it sees.
+//! Divides fleet-wide limits among the load balancers. Each node computes its share from its own view of the
+//! membership.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -9,14 +10,14 @@ use hafleet_model::{NodeId, Spec};
 use hafleet_state::{OverridesCache, watch_for};
 use tokio::sync::watch;
 
-/// How many there are. Cheap to clone.
+/// Tracks the number of load balancers that share the limits. Cheap to clone.
 #[derive(Clone)]
 pub struct SharedLimits {
     view: watch::Receiver<Arc<View>>,
     overrides: OverridesCache,
-    /// As of the last moment when somebody led; 0 before.
+    /// The last count taken while the fleet had a leader, or 0 if it has not had one yet.
     last: Arc<AtomicU32>,
-    /// What the last change was to.
+    /// The count when [`Self::changed`] last returned.
     seen: u32,
 }
 
@@ -30,75 +31,76 @@ impl SharedLimits {
         }
     }
 
-    /// So many load balancers are in service, this one among them.
+    /// Returns the number of load balancers in service, always including this one.
     pub fn among(&self) -> u32 {
         let view = Arc::clone(&self.view.borrow());
         count(&view, &self.overrides, &self.last)
     }
 
-    /// Ends when there are more or fewer than when it last did. Cancel-safe.
+    /// Waits until the count differs from its value when this method last returned. Cancel-safe.
     pub async fn changed(&mut self) {
-        let (overrides, last, seen) = (&self.overrides, &self.last, self.seen);
-        watch_for(&mut self.view, |view| count(view, overrides, last) != seen).await;
+        let (overrides, last_count, notified_count) = (&self.overrides, &self.last, self.seen);
+        watch_for(&mut self.view, |view| count(view, overrides, last_count) != notified_count).await;
         self.seen = self.among();
     }
 
-    /// Gives this load balancer its share of the limits in `spec`.
+    /// Replaces each fleet-wide limit in `spec` with this load balancer's share.
     pub(crate) fn divide(&self, spec: &mut Spec) {
         if spec.shared_limits().next().is_none() {
             return;
         }
-        let among = self.among();
+        let share_count = self.among();
         let servers = spec.backends.iter_mut();
         let servers = servers.flat_map(|backend| &mut backend.servers);
         let is_shared = |limit: ServerLimit| limit.of_fleet().is_some();
         for server in servers.filter(|server| server.maxconn.is_some_and(is_shared)) {
             let server = Arc::make_mut(server);
-            server.maxconn = server.maxconn.map(|limit| limit.among(among));
+            server.maxconn = server.maxconn.map(|limit| limit.among(share_count));
         }
     }
 
-    /// The limits in `spec` that are too small to be shared.
+    /// Warns about limits in `spec` that are lower than the number of load balancers.
     pub fn warnings(&self, spec: &Spec) -> Vec<Finding> {
-        let among = self.among();
-        let small = spec.shared_limits().filter(|(_, most)| *most < among);
-        let small = small.map(|(path, most)| {
+        let share_count = self.among();
+        let too_low = spec.shared_limits().filter(|(_, limit)| *limit < share_count);
+        let too_low = too_low.map(|(path, limit)| {
             let message = format!(
-                "a limit of {most} is too low for {among} load balancers: each allows at least one \
-                 connection, so the server can receive {among} concurrent connections"
+                "a limit of {limit} is too low for {share_count} load balancers: each allows at least one \
+                 connection, so the server can receive {share_count} concurrent connections"
             );
             Finding::new(path, message)
         });
-        small.collect()
+        too_low.collect()
     }
 }
 
-fn count(view: &View, overrides: &OverridesCache, last: &AtomicU32) -> u32 {
+fn count(view: &View, overrides: &OverridesCache, last_count: &AtomicU32) -> u32 {
     let drained = overrides.holding().nodes;
-    let before = last.load(Ordering::Relaxed);
-    let now = in_service(view, |node| drained.contains_key(node), before);
+    let previous = last_count.load(Ordering::Relaxed);
+    let current = in_service(view, |node| drained.contains_key(node), previous);
     if view.leadership.leader.is_some() {
-        last.store(now, Ordering::Relaxed);
+        last_count.store(current, Ordering::Relaxed);
     }
-    now
+    current
 }
 
-/// The load balancers in service, and this one. While nobody leads there are as many as `before`, or as the fleet has at most: an
-/// agent that has just started sees only itself.
-fn in_service(view: &View, is_drained: impl Fn(&NodeId) -> bool, before: u32) -> u32 {
-    let members = view.members.iter().filter(|one| !one.report.is_witness);
-    let found = match (&view.leadership.leader, before) {
+/// Counts the load balancers in service, always including this one. Without a leader, returns `previous` or, if that is
+/// 0, the largest possible fleet size: an agent that has just started sees only itself and must not claim the whole
+/// limit.
+fn in_service(view: &View, is_drained: impl Fn(&NodeId) -> bool, previous: u32) -> u32 {
+    let members = view.members.iter().filter(|member| !member.report.is_witness);
+    let total = match (&view.leadership.leader, previous) {
         (Some(_), _) => {
-            let serving = members.filter(|one| {
-                let serves = one.liveness.is_live() && !is_drained(&one.report.id);
-                one.is_self || one.is_counted && serves
+            let serving = members.filter(|member| {
+                let serves = member.liveness.is_live() && !is_drained(&member.report.id);
+                member.is_self || member.is_counted && serves
             });
             serving.count()
         }
         (None, 0) => members.count() + view.unmet_seeds.len(),
-        (None, before) => return before,
+        (None, previous) => return previous,
     };
-    u32::try_from(found).unwrap_or(u32::MAX).max(1)
+    u32::try_from(total).unwrap_or(u32::MAX).max(1)
 }
 
 #[cfg(test)]
@@ -127,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn those_in_service_share_and_nobody_takes_more_for_not_seeing_the_others() {
+    fn share_counts_serving_nodes_and_does_not_grow_without_leader() {
         let view = |leader: Option<&str>, adjust: &dyn Fn(u8, &mut Member)| View {
             members: (1..=4).map(|number| member(number, adjust)).collect(),
             unmet_seeds: vec!["n5".to_owned()],
@@ -146,18 +148,18 @@ mod tests {
                 member.liveness = Liveness::Dead { reason };
             }
         };
-        let none = |_: &NodeId| false;
-        let led = Some("n1");
-        assert_eq!(in_service(&view(led, &|_, _| {}), none, 0), 4);
-        assert_eq!(in_service(&view(led, &dead), none, 4), 1);
-        assert_eq!(in_service(&view(None, &dead), none, 4), 4);
-        assert_eq!(in_service(&view(None, &dead), none, 0), 5);
+        let none_drained = |_: &NodeId| false;
+        let with_leader = Some("n1");
+        assert_eq!(in_service(&view(with_leader, &|_, _| {}), none_drained, 0), 4);
+        assert_eq!(in_service(&view(with_leader, &dead), none_drained, 4), 1);
+        assert_eq!(in_service(&view(None, &dead), none_drained, 4), 4);
+        assert_eq!(in_service(&view(None, &dead), none_drained, 0), 5);
         let drained = |node: &NodeId| ["n1", "n2"].contains(&node.as_str());
-        let others = in_service(&view(led, &|_, _| {}), drained, 0);
-        assert_eq!(others, 3, "n3, n4 and this node, although it is drained");
+        let sharing_nodes = in_service(&view(with_leader, &|_, _| {}), drained, 0);
+        assert_eq!(sharing_nodes, 3, "n3, n4 and this node, although it is drained");
         let witness = |number, member: &mut Member| {
             Arc::make_mut(&mut member.report).is_witness = number == 4;
         };
-        assert_eq!(in_service(&view(led, &witness), none, 0), 3);
+        assert_eq!(in_service(&view(with_leader, &witness), none_drained, 0), 3);
     }
 }

@@ -9,20 +9,20 @@ use hafleet_model::{NodeId, Spec};
 
 use crate::network::Networks;
 
-/// The node that is known at `address`.
+/// Returns the node that uses `address` as its agent or data address.
 pub fn owner(view: &View, address: IpAddr) -> Option<&NodeId> {
     let mut members = view.members.iter();
-    let known = members.find(|member| {
+    let owner = members.find(|member| {
         let report = &member.report;
         [report.address.ip(), report.data_address].contains(&address)
     });
-    known.map(|member| &member.report.id)
+    owner.map(|member| &member.report.id)
 }
 
-/// The addresses of `spec` that cannot move, since a node is known by them.
+/// Returns an error for each VIP in `spec` that is a node's own address and therefore cannot move.
 pub(crate) fn faults(spec: &Spec, view: &View) -> Vec<Finding> {
     let addresses = spec.addresses.iter().enumerate();
-    let faults = addresses.filter_map(|(index, address)| {
+    let errors = addresses.filter_map(|(index, address)| {
         let ip = address.ip?;
         let owner = owner(view, ip)?;
         let message = format!(
@@ -31,20 +31,20 @@ pub(crate) fn faults(spec: &Spec, view: &View) -> Vec<Finding> {
         );
         Some(Finding::new(format!("addresses[{index}].ip"), message))
     });
-    faults.collect()
+    errors.collect()
 }
 
-/// The addresses of `spec` that the fleet's `newest` one lacks, and that this node cannot have. Mostly they are misspelt.
-pub(crate) fn warnings(spec: &Spec, newest: Option<&Spec>, view: &View) -> Vec<Finding> {
-    let known = newest.into_iter().flat_map(Spec::virtual_routers);
-    let known: BTreeSet<_> = known.map(|(ip, _)| ip).collect();
+/// Warns about each new VIP in `spec` that is outside this node's networks, which usually indicates a typo.
+pub(crate) fn warnings(spec: &Spec, current: Option<&Spec>, view: &View) -> Vec<Finding> {
+    let existing = current.into_iter().flat_map(Spec::virtual_routers);
+    let existing: BTreeSet<_> = existing.map(|(ip, _)| ip).collect();
     let addresses = spec.addresses.iter().enumerate();
     let warnings = addresses.filter_map(|(index, address)| {
-        let ip = address.ip.filter(|ip| !known.contains(ip))?;
-        let own = &view.own()?.report.id;
+        let ip = address.ip.filter(|ip| !existing.contains(ip))?;
+        let node_id = &view.own()?.report.id;
         Networks::read().interface(ip).is_none().then(|| {
             let message = format!(
-                "{own} has no interface in the network of {ip} and cannot hold this virtual IP; \
+                "{node_id} has no interface in the network of {ip} and cannot hold this virtual IP; \
                  unless another load balancer can, use an address in the load balancers' network"
             );
             Finding::new(format!("addresses[{index}].ip"), message)
