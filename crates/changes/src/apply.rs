@@ -85,7 +85,7 @@ impl Changes {
             outcomes: Outcomes::default(),
         };
         // Each validation may take 1 GiB.
-        let permits = Permits::new(1, "checks of specs");
+        let permits = Permits::new(1, "spec validations");
         Self {
             fleet: fleet(),
             local,

@@ -100,7 +100,7 @@ impl SpecFiles {
             texts.insert(digest, content);
         }
         for name in contents.keys() {
-            let words = "content was sent for it, and the spec has no such entry with `from`";
+            let words = "content was sent for this file, but the spec has no entry for it with `from`";
             fault(name, words.to_owned());
         }
         if !faults.is_empty() {
@@ -110,7 +110,7 @@ impl SpecFiles {
             let (bytes, most) = (texts.bytes(), Texts::MAX_BYTES);
             return Err(Failure::invalid(
                 "files",
-                format!("they have {bytes} bytes in all, and {most} are allowed"),
+                format!("the files total {bytes} bytes, which exceeds the limit of {most}"),
             ));
         }
         specs.offer(&texts);
@@ -217,13 +217,14 @@ impl SpecFiles {
 fn missing(name: &str, kept: &KeptFile) -> String {
     match (&kept.from, kept.sha256) {
         (Some(from), _) => format!(
-            "its content is not here: run the command where {from:?} is, beside the spec's file"
+            "the file's content was not sent; run the command where {from:?} exists, relative to the spec file"
         ),
         (None, Some(_)) => format!(
-            "the fleet does not have the content with this `sha256`: say by `from: {name}` where it is, beside the spec's file"
+            "the fleet has no content with this `sha256`; add `from: {name}` with the file's path, \
+             relative to the spec file"
         ),
         (None, None) => {
-            format!("say by `from: {name}` where its content is, beside the spec's file")
+            format!("the file has no content; add `from: {name}` with its path, relative to the spec file")
         }
     }
 }
@@ -240,7 +241,7 @@ fn with_files(text: &str, edits: &[v1::SpecEdit]) -> Result<String, Failure> {
         text = match edit.action() {
             Action::Put => with_entry(&text, name)?,
             Action::Remove => without_entry(&text, name)?,
-            _ => return refused("action", "files are put or removed".to_owned()),
+            _ => return refused("action", "a file can only be put or removed".to_owned()),
         };
     }
     Ok(text)

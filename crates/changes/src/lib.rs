@@ -11,7 +11,7 @@
     test,
     allow(
         clippy::disallowed_methods,
-        reason = "tests have directories of their own"
+        reason = "tests use their own temporary directories"
     )
 )]
 

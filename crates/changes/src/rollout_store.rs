@@ -148,7 +148,7 @@ impl RolloutStore {
                 overrides.take_back(format!("{author} wrote another spec"), now_ms());
                 Ok(Some(OverridesUpdate::new(
                     overrides,
-                    "what was tried beside an earlier spec is over".to_owned(),
+                    "roll back the canary of an earlier spec".to_owned(),
                 )))
             };
             let written = self.fleet.overrides.rewrite(writer, rewrite).await?;

@@ -63,7 +63,7 @@ impl SpecWriter {
                 Arc::make_mut(tried).changes.clone_from(&edited.changes);
             }
         };
-        let comment = format!("{} for those that try another spec", intent.comment);
+        let comment = format!("{} in the canary's spec", intent.comment);
         let is_it = |stored: &Rollout| stored.is_of(&rollout);
         self.store
             .change_overrides(is_it, &intent.author, &comment, &files, rewrite)
@@ -82,7 +82,7 @@ impl SpecWriter {
             .change_overrides(is_it, author, &reason, &files, take_back);
         if let Err(failure) = taken_back.await {
             // Beside this spec it does not hold anyway.
-            tracing::warn!(%failure, "a trial that is over stays in the overrides for a while");
+            tracing::warn!(%failure, "failed to remove an ended canary from the overrides; it will expire");
         }
         Finding::new("", format!("{}: {reason}", ended(&rollout)))
     }
@@ -100,15 +100,15 @@ impl SpecWriter {
     ) -> Result<(String, Texts), String> {
         let refused = |failure: Failure| {
             let words = describe_edits(edits);
-            format!("{words} is not possible there: {}", with_causes(&failure))
+            format!("cannot {words} in the canary's spec: {}", with_causes(&failure))
         };
         let edited = edited.map_err(refused)?;
         if edited.text == next {
-            return Err("the fleet's spec has become the same".to_owned());
+            return Err("the fleet's spec is now identical to the canary's".to_owned());
         }
         let change = occupy(|| Change::between(next, &edited.text));
         if change.size() > Change::MAX_BYTES {
-            return Err("too much of it is different from the fleet's spec".to_owned());
+            return Err("the canary's spec would differ too much from the fleet's spec".to_owned());
         }
         let validated =
             self.validator

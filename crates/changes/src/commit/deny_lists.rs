@@ -37,7 +37,8 @@ impl SpecWriter {
             if let Some(why) = objection.filter(|_| !edit.allow_shorter) {
                 let skipped = list.problems().map(|problems| format!(" ({problems})"));
                 let problem = format!(
-                    "{name} blocks clients, and {why}{}: the previous list stays. If the new one is right, add --allow-shorter",
+                    "{name} is a deny list, and {why}{}; keeping the previous list. If the new list \
+                     is correct, add --allow-shorter",
                     skipped.unwrap_or_default()
                 );
                 lists.refuse(name, why, Arc::clone(previous));

@@ -153,7 +153,8 @@ impl SpecWriter {
             let asked = overrides.servers.get(&path.parse().ok()?)?;
             let weight = asked.weight.filter(|_| edit.fields.contains("weight"))?;
             let message = format!(
-                "{path} keeps weight {weight}, which {} has asked for by hand; `hafleet server weight {path}` undoes that",
+                "{path} keeps weight {weight} because of an override by {}; run `hafleet server \
+                 weight {path}` to remove the override",
                 asked.provenance.author
             );
             Some(Finding::new("", message))

@@ -25,7 +25,7 @@ pub(crate) async fn keep_serving(fleet: &Fleet, text: &str, author: &str) {
     if let Err(reason) = copied.await {
         tracing::warn!(
             reason,
-            "servers that sources take the place of may be missed"
+            "failed to keep static servers in service until discovery responds"
         );
     }
 }

@@ -193,8 +193,8 @@ impl SpecWriter {
             }
             overrides.rollout = Some(Arc::clone(rollout));
             let comment = match node_names(&rollout.nodes).as_str() {
-                "" => "the sources of another spec are asked".to_owned(),
-                names => format!("another spec for {names}"),
+                "" => "poll the discovery sources of a candidate spec".to_owned(),
+                names => format!("start a canary on {names}"),
             };
             Ok(Some(OverridesUpdate {
                 overrides,

@@ -121,7 +121,7 @@ fn a_repeated_call_changes_nothing_and_another_is_refused() {
     let other = r#"{"address": "10.0.0.1", "port": 81}"#;
     let refused = words(&[edit(Action::Add, "app/a", other)]);
     assert!(
-        refused.contains("`port` is 80, not 81; `hafleet server set`"),
+        refused.contains("`port` is 80, not 81; use `hafleet server set`"),
         "{refused}"
     );
     let near = words(&[edit(Action::Set, "appp/a", other)]);
@@ -140,7 +140,7 @@ fn a_backend_that_has_got_more_since_is_the_same_to_who_adds_it_again() {
     assert_eq!(add(r#"{"balance": "roundrobin"}"#).unwrap(), None);
     let refused = add(r#"{"balance": "leastconn"}"#).unwrap_err().to_string();
     assert!(
-        refused.contains("`balance` is roundrobin, not leastconn; `hafleet backend set`"),
+        refused.contains("`balance` is roundrobin, not leastconn; use `hafleet backend set`"),
         "{refused}"
     );
 }

@@ -60,7 +60,7 @@ pub(crate) fn entries(text: &str) -> Result<Entries, Failure> {
     };
     let section = Section::of(text).and_then(|section| read(section.lines));
     let entries = section.or_else(|| read(text));
-    entries.ok_or_else(|| too_special("the list `files`"))
+    entries.ok_or_else(|| too_special("`files` cannot be parsed separately"))
 }
 
 /// `text` with an entry `name` that has its content beside the spec.
@@ -144,7 +144,7 @@ pub(crate) fn with_digests(text: &str, digests: &[(&str, Digest)]) -> Result<Str
     };
     match digests.iter().all(is_there) {
         true => Ok(written),
-        false => Err(too_special("the text would then say something else")),
+        false => Err(too_special("the edited text would have a different meaning")),
     }
 }
 

@@ -146,7 +146,7 @@ fn edited_with(
     let loaded = read(&patched.text).map_err(Failure::InvalidSpec)?;
     match loaded.spec == wanted {
         true => Ok(Some(patched.text)),
-        false => Err(too_special("the text would then say something else")),
+        false => Err(too_special("the edited text would have a different meaning")),
     }
 }
 
@@ -249,10 +249,10 @@ fn place<T: Listed>(list: &[T], name: &str) -> Result<usize, Failure> {
             likeness(a).total_cmp(&likeness(b))
         });
         let near = near.map_or_else(
-            || format!("there is none in the list `{}` of the spec", T::LIST),
+            || format!("the spec's `{}` list is empty", T::LIST),
             |near| format!("did you mean {:?}?", near.name()),
         );
-        Failure::invalid(T::FIELD, format!("there is no {name:?}; {near}"))
+        Failure::invalid(T::FIELD, format!("{name:?} does not exist; {near}"))
     })
 }
 
@@ -268,14 +268,14 @@ impl<'a> Change<'a> {
         let fields = match edit.fields.as_str() {
             "" => Fields::new(),
             text => serde_json::from_str(text).map_err(|error| {
-                Failure::invalid("fields", format!("they are no JSON object: {error}"))
+                Failure::invalid("fields", format!("not a JSON object: {error}"))
             })?,
         };
         if fields.get("name").is_some_and(|other| other != name) {
             return Err(Failure::invalid("fields", "a name cannot be changed"));
         }
         match edit.action() {
-            Action::Unspecified => Err(Failure::invalid("action", "it is missing")),
+            Action::Unspecified => Err(Failure::invalid("action", "a value is required")),
             action => Ok(Self {
                 action,
                 name,
@@ -323,7 +323,7 @@ impl<'a> Change<'a> {
                     let (name, set) = (self.name, T::SET);
                     let differences = differences(item, &other);
                     let problem = format!(
-                        "{name} is there already, with other values: {differences}; `{set}` changes them"
+                        "{name} already exists with different values: {differences}; use `{set}` to change them"
                     );
                     Err(Failure::invalid(T::FIELD, problem))
                 }
@@ -379,7 +379,8 @@ fn key(name: &'static str) -> Component<'static> {
 
 fn too_special(why: &str) -> Failure {
     let problem = format!(
-        "the spec's text is written in a way in which one part cannot be changed alone ({why}): change it by `hafleet spec get` and `hafleet apply`"
+        "the spec's text cannot be edited in place ({why}); edit the output of `hafleet spec get` \
+         and run `hafleet apply`"
     );
     Failure::invalid("edits", problem)
 }

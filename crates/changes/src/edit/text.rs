@@ -40,8 +40,9 @@ impl Text {
             lines if lines > MAX_LINES => Failure::invalid(
                 "edits",
                 format!(
-                    "the spec has {lines} lines, and commands can change a part of one that has up to {MAX_LINES}: change its text and \
-                     apply the whole (`hafleet spec get`, `hafleet apply`). Long texts in it can be files beside it (`hafleet file put`)"
+                    "the spec has {lines} lines, but only specs of up to {MAX_LINES} lines can be \
+                     edited in place; edit the output of `hafleet spec get` and run `hafleet apply`. \
+                     To shorten the spec, move long inline content to files with `hafleet file put`"
                 ),
             ),
             _ => too_special(&error.to_string()),
@@ -89,7 +90,7 @@ impl Text {
             return Ok(());
         }
         let Some((begin, end)) = on_one_line(&document, &list) else {
-            return Err(too_special("a list in brackets over several lines"));
+            return Err(too_special("a flow-style list spans several lines"));
         };
         self.change_brackets((begin, end), |items| items.push(item.clone()))
     }
@@ -102,7 +103,7 @@ impl Text {
     ) -> Result<(), Failure> {
         let brackets = self.text.get(begin..end).unwrap_or_default();
         let Value::Array(mut items) = parsed(brackets)? else {
-            return Err(too_special("something else in place of a list"));
+            return Err(too_special("expected a list"));
         };
         change(&mut items);
         self.text
@@ -149,7 +150,7 @@ impl Text {
         if let Some((begin, end)) = on_one_line(&document, item) {
             let braces = self.text.get(begin..end).unwrap_or_default();
             let Value::Object(mut fields) = parsed(braces)? else {
-                return Err(too_special("something else in place of a mapping"));
+                return Err(too_special("expected a mapping"));
             };
             match value.is_null() {
                 true => fields.shift_remove(name),
@@ -170,7 +171,7 @@ impl Text {
             (true, false) => {
                 // Behind its key, on one line, also where it had lines of its own.
                 let feature = document.query_exact(&route).ok().flatten();
-                let feature = feature.ok_or_else(|| too_special("a key without a value"))?;
+                let feature = feature.ok_or_else(|| too_special("a key has no value"))?;
                 let (begin, end) = feature.location.byte_span;
                 let before = self.text.get(..begin).unwrap_or_default();
                 let begin = before.trim_end().len();
@@ -181,7 +182,7 @@ impl Text {
             (false, false) => {
                 // On a line after the last one of the mapping.
                 let feature = document.query_exact(item).ok().flatten();
-                let feature = feature.ok_or_else(|| too_special("an empty mapping"))?;
+                let feature = feature.ok_or_else(|| too_special("a mapping is empty"))?;
                 let (begin, end) = feature.location.byte_span;
                 let source = document.source();
                 let before = source.get(..begin).unwrap_or_default();

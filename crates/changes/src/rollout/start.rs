@@ -44,7 +44,7 @@ impl Rollouts {
         expect_spec(expected, &base)?;
 
         if base.body() == spec {
-            let words = format!("it is the fleet's spec {expected} already");
+            let words = format!("identical to the fleet's current spec, revision {expected}");
             return Err(Failure::invalid("spec", words));
         }
         let validated = self
@@ -63,7 +63,8 @@ impl Rollouts {
         if change.size() > Change::MAX_BYTES {
             let (bytes, most) = (change.size(), Change::MAX_BYTES);
             let words = format!(
-                "{bytes} bytes differ from the fleet's spec, and {most} can be tried: try it in parts"
+                "{bytes} bytes differ from the fleet's spec, but a canary allows at most {most}; \
+                 split the change into smaller parts"
             );
             return Err(Failure::invalid("spec", words));
         }
@@ -126,7 +127,7 @@ impl Rollouts {
         let eligible = self.eligible(spec).await;
         let chosen = eligible.iter().min_by_key(|one| (one.rank(), &one.node));
         let chosen = chosen.ok_or_else(|| {
-            Failure::invalid("node_ids", "no live load balancer follows the fleet")
+            Failure::invalid("node_ids", "no live load balancer runs the fleet's spec")
         })?;
         Ok([chosen.node.clone()].into())
     }
@@ -168,7 +169,7 @@ impl Rollouts {
             let backends = backends.join(", ");
             tracing::warn!(
                 backends,
-                "sources have found no servers, and the spec is tried without"
+                "discovery found no servers in time; starting the canary without them"
             );
         }
     }
@@ -181,12 +182,12 @@ pub(crate) fn obstacle(member: &Member) -> Option<Failure> {
     let wrong = |problem: String| Some(Failure::invalid("node_ids", problem));
     match &report.own_configuration {
         _ if report.is_witness => wrong(format!("{id} is a witness, which has no HAProxy")),
-        _ if !member.liveness.is_live() => wrong(format!("{id} does not answer")),
+        _ if !member.liveness.is_live() => wrong(format!("{id} is unreachable")),
         _ if !report.knows_rollouts => Some(Failure::Outdated(id.to_string())),
         Some(own) if report.tries.is_none() => Some(Failure::HasOwnConfiguration {
             node: id.clone(),
             own: format!(
-                "it runs a configuration of its own, given by {}",
+                "it runs a local configuration, set by {}",
                 own.author
             ),
         }),

@@ -335,7 +335,7 @@ pub(crate) fn expect_digest(rollout: &Rollout, expected: &str) -> Result<(), Fai
         true => Ok(()),
         false => Err(Failure::invalid(
             "expected_digest",
-            "another spec is being tried by now: look at `hafleet rollout`",
+            "the rollout in progress is for a different spec; see `hafleet rollout`",
         )),
     }
 }

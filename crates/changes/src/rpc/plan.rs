@@ -157,7 +157,7 @@ impl Changes {
         let found = tokio::time::timeout(LOOK_UP, tokio::net::lookup_host((name, 80)));
         let found: Vec<_> = match found.await.ok()? {
             Ok(found) => found.map(|place| place.ip()).collect(),
-            Err(_) => return Some(format!("{name} has no address yet")),
+            Err(_) => return Some(format!("{name} does not resolve yet")),
         };
         let view = self.fleet.view();
         let reports = view.members.iter().map(|member| &member.report);
@@ -168,7 +168,7 @@ impl Changes {
         let own: BTreeSet<IpAddr> = own.collect();
         let other = found.into_iter().find(|address| !own.contains(address))?;
         Some(format!(
-            "{name} leads to {other}, which no node says to be its own"
+            "{name} resolves to {other}, which is not a known address of any node"
         ))
     }
 }

@@ -131,7 +131,7 @@ pub async fn promote(
     note.about(names.as_str());
     let comment = [request.comment, rollout.provenance.comment.clone()];
     let comment = comment.into_iter().find(|words| !words.is_empty());
-    let comment = comment.unwrap_or_else(|| format!("{names} has tried it"));
+    let comment = comment.unwrap_or_else(|| format!("promote the canary on {names}"));
     let intent = Intent::new(author, comment, false);
     let to = match request.all {
         true => Advance::AllNodes,
@@ -166,7 +166,7 @@ pub async fn resume(
 ) -> Answer<v1::WriteOverrideResponse> {
     let (note, author, request) = received(request)?;
     let comment = match request.comment.as_str() {
-        "" => "a rollout goes on",
+        "" => "resume the rollout",
         words => words,
     };
     let expected = &request.expected_digest;

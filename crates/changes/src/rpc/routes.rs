@@ -54,7 +54,7 @@ pub async fn get<A: Admin>(
         .ways(&changes.local.renderer.inspector, &[test])
         .await?;
     let way = ways.into_iter().next();
-    let way = way.ok_or_else(|| Failure::Internal("HAProxy gave no answer".to_owned()))?;
+    let way = way.ok_or_else(|| Failure::Internal("the HAProxy dry run returned no result".to_owned()))?;
     Ok(Response::new(route_message(
         way.map_err(|reason| wrong("url", reason))?,
     )))
@@ -96,7 +96,7 @@ fn asked(request: v1::GetRouteRequest) -> Result<RouteTest, Failure> {
         text => text
             .parse()
             .map(Some)
-            .map_err(|_| wrong(field, format!("{text:?} is no IP address"))),
+            .map_err(|_| wrong(field, format!("{text:?} is not an IP address"))),
     };
     let test = RouteTest {
         from: address("from", &request.from)?,
@@ -149,9 +149,9 @@ pub fn route_message(way: Way) -> v1::GetRouteResponse {
 
 fn words(difference: Difference) -> &'static str {
     match difference {
-        Difference::Share => "it takes a share of the requests",
+        Difference::Share => "it matches a percentage of requests",
         Difference::Count => "it counts clients or requests",
-        Difference::ClientCertificate => "it wants a certificate of the client",
-        Difference::Question => "it asks another program or a name server",
+        Difference::ClientCertificate => "it requires a client certificate",
+        Difference::Question => "it queries an external service or a DNS server",
     }
 }

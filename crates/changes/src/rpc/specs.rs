@@ -169,7 +169,7 @@ pub async fn rollback(
     let earlier = changes.fleet.revision(Some(revision))?;
     changes.fleet.specs.offer(earlier.texts());
     let comment = match request.comment.as_str() {
-        "" => format!("back to {revision}"),
+        "" => format!("roll back to {revision}"),
         _ => request.comment,
     };
     let intent = Intent::new(author, comment, request.force_without_majority);
@@ -299,12 +299,12 @@ pub async fn files(
     if files.is_empty() && !name.is_empty() {
         let there: Vec<_> = entries.keys().map(String::as_str).collect();
         let there = match there.is_empty() {
-            true => "it has none".to_owned(),
-            false => format!("it has {}", there.join(", ")),
+            true => "it has no files".to_owned(),
+            false => format!("its files are {}", there.join(", ")),
         };
         return Err(Failure::invalid(
             "name",
-            format!("there is no file {name:?} in the spec: {there}"),
+            format!("the spec has no file {name:?}; {there}"),
         )
         .into());
     }

@@ -27,7 +27,7 @@ pub(crate) struct HaproxyReport {
 /// That no node can ask its HAProxy, for these `reasons`.
 pub(crate) fn no_haproxy(reasons: &[String]) -> Failure {
     Failure::NoHaproxy(match reasons.is_empty() {
-        true => "there is none".to_owned(),
+        true => "the fleet has no live load balancer".to_owned(),
         false => reasons.join("; "),
     })
 }
@@ -181,7 +181,7 @@ impl Validator {
             let node = plan.node_id;
             plan.taken_ports.into_iter().map(move |taken| {
                 let found = Finding::from(taken);
-                let message = format!("{} on {node}: take another port, or free it", found.message);
+                let message = format!("{} on {node}; use another port, or free this one", found.message);
                 Finding { message, ..found }
             })
         });

@@ -118,11 +118,11 @@ impl Validator {
         });
         let asked: Vec<_> = asked.collect();
         let why = match asked.is_empty() {
-            true => "no node with it is live".to_owned(),
+            true => "no node with this version is live".to_owned(),
             false => match tokio::time::timeout(DEADLINE, select_ok(asked)).await {
                 Ok(Ok((opinion, _))) => return opinion,
                 Ok(Err(why)) => why,
-                Err(_) => format!("no answer within {} s", DEADLINE.as_secs()),
+                Err(_) => format!("no response within {} s", DEADLINE.as_secs()),
             },
         };
         Opinion {
@@ -134,7 +134,7 @@ impl Validator {
     /// # Errors
     /// Why that node does not say.
     async fn ask_node(&self, member: &Member, spec: &str) -> Result<Verdict, String> {
-        let lost = || "its agent does not answer".to_owned();
+        let lost = || "the node's agent is unreachable".to_owned();
         let peer = Peer::to(&self.fleet.cluster, &member.report.id);
         let peer = peer.map_err(|_| lost())?;
         // Where requests go is the same in all versions.
@@ -183,14 +183,14 @@ fn weigh(warnings: &mut Vec<Finding>, others: Vec<Opinion>, counts: bool) -> Res
                 warnings.extend(new);
             }
             Verdict::Refuses { why, is_behind } => {
-                let why = why.into_iter().map(|fault| says(" refuses it", fault));
+                let why = why.into_iter().map(|fault| says(" rejects the spec", fault));
                 match counts && !is_behind {
                     true => faults.extend(why),
                     false => warnings.extend(why),
                 }
             }
             Verdict::Silent(why) => {
-                warnings.push(Finding::new("", format!("{of} has not checked it: {why}")));
+                warnings.push(Finding::new("", format!("{of} did not validate the spec: {why}")));
             }
         }
     }
@@ -217,9 +217,9 @@ mod tests {
         let known = || vec![Finding::new("", "known")];
         let Err(Failure::InvalidSpec(faults)) = weigh(&mut known(), vec![refuses(false)], true)
         else {
-            panic!("it counts");
+            panic!("the rejection should be an error");
         };
-        let words = "frontends[0].raw[0]: HAProxy 3.4.7 on lb2 refuses it: unknown keyword 'x'";
+        let words = "frontends[0].raw[0]: HAProxy 3.4.7 on lb2 rejects the spec: unknown keyword 'x'";
         assert_eq!(faults.to_string(), words);
         for (is_behind, counts) in [(true, true), (false, false)] {
             let mut warnings = known();
@@ -229,7 +229,7 @@ mod tests {
         let mut warnings = known();
         let others = [
             Verdict::Takes([known(), vec![fault()]].concat()),
-            Verdict::Silent("no node with it is live".to_owned()),
+            Verdict::Silent("no node with this version is live".to_owned()),
         ];
         let others = others.map(|verdict| Opinion {
             of: "HAProxy 3.4.7 on lb2".to_owned(),
@@ -240,7 +240,7 @@ mod tests {
         let expected = [
             "known",
             "frontends[0].raw[0]: HAProxy 3.4.7 on lb2: unknown keyword 'x'",
-            "HAProxy 3.4.7 on lb2 has not checked it: no node with it is live",
+            "HAProxy 3.4.7 on lb2 did not validate the spec: no node with this version is live",
         ];
         assert_eq!(words, expected);
     }

@@ -308,7 +308,7 @@ impl LeaderTask for RolloutController {
         match watched {
             // `NoRollout` means that a user has ended the rollout meanwhile.
             Ok(()) | Err(Failure::NoRollout) => Outcome::Done,
-            Err(Failure::NoLeader { .. }) => Outcome::Inert("another node has begun to lead"),
+            Err(Failure::NoLeader { .. }) => Outcome::Inert("another node has become the leader"),
             Err(error) => Outcome::Failed(with_causes(&error)),
         }
     }

@@ -117,7 +117,7 @@ impl RolloutController {
             .advance(rollout, Advance::NextWave, intent)
             .await;
         if let Err(Failure::InvalidSpec(findings)) = &advanced {
-            let reason = format!("it is no longer valid: {findings}");
+            let reason = format!("the spec is no longer valid: {findings}");
             return self.roll_back(rollout, &reason, Blame::Candidate).await;
         }
         advanced?;
