@@ -1,4 +1,4 @@
-//! The path of `hafleet apply`.
+//! The [`Changes`] services, and the steps of `hafleet apply`.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -31,26 +31,26 @@ pub struct Changes {
     pub(crate) writer: Arc<SpecWriter>,
     /// The transitions and the status of rollouts.
     pub rollouts: Rollouts,
-    /// Limits how many specs are validated at once for callers who may not apply them.
+    /// Limits concurrent validations for callers who may not apply specs.
     pub permits: Permits,
 }
 
 /// A spec that a caller wants to apply.
 pub(crate) struct Proposal {
     pub(crate) text: String,
-    /// The contents of its files that the fleet may lack, by name.
+    /// The contents of the spec's files that the fleet may not have yet, by name.
     pub(crate) files: HashMap<String, String>,
     pub(crate) origin: SpecOrigin,
-    /// The revision that it must replace.
+    /// The revision that the spec must replace.
     pub(crate) expected: Option<Revision>,
-    /// The revision that it is based on. It must not undo a later one.
+    /// The revision that the spec is based on. The spec must not undo a later revision.
     pub(crate) seen: Option<Revision>,
     pub(crate) options: ApplyOptions,
 }
 
 /// The result of [`Changes::apply`].
 pub(crate) enum Applied {
-    /// The spec is the fleet's.
+    /// The spec was committed as the fleet's spec.
     Committed(Box<Written>),
     /// The spec is the candidate of a rollout.
     Staged(Box<v1::WriteSpecResponse>),
@@ -84,7 +84,7 @@ impl Changes {
             status: watch::Sender::default(),
             outcomes: Outcomes::default(),
         };
-        // Each validation may take 1 GiB.
+        // Each validation may use 1 GiB of memory.
         let permits = Permits::new(1, "spec validations");
         Self {
             fleet: fleet(),
@@ -125,7 +125,7 @@ impl Changes {
         let resolved = files.proposal(&proposal.text, proposal.files, None).await?;
         let text = resolved.text.as_str();
 
-        // Protect the changes of other users. That check holds only for the revision that it saw.
+        // Protect the changes of other users. The result is valid only for the revision that was checked.
         let checked = proposal.seen.and(self.fleet.specs.document());
         let expected = proposal.expected.or(checked.map(|spec| spec.revision()));
         let mut warnings = check_undo(&self.fleet, text, author, proposal.seen, None).await?;
@@ -142,12 +142,12 @@ impl Changes {
             }
             Delivery::Waves(current, new) => {
                 let last_wave = self.fleet.promoted();
-                let (rollout, written, own) = rollouts.begin(text, origin, expected, *new).await?;
+                let (rollout, written, rollout_warnings) = rollouts.begin(text, origin, expected, *new).await?;
                 if let Some(last_wave) = last_wave {
                     let ending = Ending::cut_short(author);
                     store.interrupt_last_wave(&last_wave, author, &ending).await;
                 }
-                return staged(&current, &rollout, written, [own, warnings].concat());
+                return staged(&current, &rollout, written, [rollout_warnings, warnings].concat());
             }
             Delivery::Aborts(rollout) => {
                 warnings.push(store.abort_for_current_spec(&rollout, author).await?);
@@ -157,7 +157,7 @@ impl Changes {
             Delivery::Direct => None,
         };
 
-        // Otherwise validate it and commit it now.
+        // Otherwise validate the spec and commit it now.
         let spec = writer.validate(text, origin, &intent).await?;
         let expect = expected.map_or(Expect::Any, Expect::Revision);
         let written = writer.commit(spec, Cause::Replace, expect, intent.clone());

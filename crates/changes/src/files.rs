@@ -1,4 +1,5 @@
-//! The files of specs: what callers send with one, what the fleet keeps of it, and how two specs differ in them.
+//! Resolves the files of a spec from the contents that a caller sends and the fleet stores, and compares the files of
+//! two specs.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -13,14 +14,14 @@ use hafleet_state::{Permit, SpecCache, within_deadline};
 use crate::edit::edited;
 use crate::edit::files::{Entries, entries, with_digests, with_entry, without_entry};
 
-/// The most lines that are shown of the difference of a file.
+/// The maximum number of lines shown of a file's diff.
 const SHOWN: usize = 40;
 
-/// A spec whose files are all here.
+/// A spec for which the contents of all files are available.
 pub(crate) struct ResolvedSpec {
-    /// Its text, with their digests.
+    /// The spec text, including the digests of its files.
     pub(crate) text: String,
-    /// Those that are beside the text. As long as they are held, whoever reads the text finds them.
+    /// The contents of the files that are not inline. Holding them keeps them available in the spec cache.
     pub(crate) texts: Texts,
 }
 
@@ -31,21 +32,22 @@ pub(crate) struct SpecFiles {
 }
 
 impl SpecFiles {
-    /// Like [`Self::resolve`] for a caller's spec, which is parsed on another thread under a deadline.
+    /// Runs [`Self::resolve`] for a caller's spec on another thread, under the parse deadline.
     pub(crate) async fn proposal(
         &self,
         text: &str,
         contents: HashMap<String, String>,
-        turn: Option<&Permit>,
+        permit: Option<&Permit>,
     ) -> Result<ResolvedSpec, Failure> {
         let (files, text) = (self.clone(), text.to_owned());
-        within_deadline(turn.cloned(), move || files.resolve(&text, contents)).await?
+        within_deadline(permit.cloned(), move || files.resolve(&text, contents)).await?
     }
 
-    /// The spec `text` with its files: `contents` by their names, and the others as the fleet has them.
+    /// Resolves the files of the spec `text` from `contents`, which is keyed by file name, or else from the fleet's
+    /// stored files.
     ///
     /// # Errors
-    /// What is wrong with it, such as files that nobody has.
+    /// Fails if the spec or one of its files is invalid, or if the content of a file is unavailable.
     pub(crate) fn resolve(
         &self,
         text: &str,
@@ -53,64 +55,64 @@ impl SpecFiles {
     ) -> Result<ResolvedSpec, Failure> {
         let specs = &self.specs;
         let loaded = specs.read_text(text).map_err(Failure::InvalidSpec)?;
-        let mut named = match loaded.spec.files.is_empty() {
+        let mut file_entries = match loaded.spec.files.is_empty() {
             true => Entries::new(),
             false => occupy(|| entries(text))?,
         };
         let mut text = text.to_owned();
         for (name, list) in occupy(|| self.converted_lists(&loaded, &contents))? {
             // An inline list moves out of the text, so that the stored spec has only what every agent can read.
-            if let Some(entry @ SpecFile::Text(_)) = named.get_mut(&name) {
+            if let Some(entry @ SpecFile::Text(_)) = file_entries.get_mut(&name) {
                 *entry = SpecFile::Kept(KeptFile::default());
                 text = with_entry(&text, &name)?;
             }
             contents.insert(name, list);
         }
-        let (mut texts, mut digests, mut faults) = (Texts::default(), Vec::new(), Vec::new());
-        let mut fault = |name: &str, words: String| {
-            let finding = Finding::new(format!("files.{name}"), words);
-            faults.push(loaded.locate(finding));
+        let (mut texts, mut digests, mut errors) = (Texts::default(), Vec::new(), Vec::new());
+        let mut add_error = |name: &str, message: String| {
+            let diagnostic = Finding::new(format!("files.{name}"), message);
+            errors.push(loaded.locate(diagnostic));
         };
-        for (name, entry) in &named {
-            let SpecFile::Kept(kept) = entry else {
+        for (name, entry) in &file_entries {
+            let SpecFile::Kept(stored) = entry else {
                 continue;
             };
-            let content = match (contents.remove(name), kept.sha256) {
+            let content = match (contents.remove(name), stored.sha256) {
                 (Some(content), _) => match SpecFile::fault_of_content(&content) {
-                    Some(words) => {
-                        fault(name, words);
+                    Some(message) => {
+                        add_error(name, message);
                         continue;
                     }
                     None => occupy(|| {
                         let digest = Digest::of(content.as_bytes());
-                        let known = specs.content(digest);
-                        Some((digest, known.unwrap_or_else(|| content.into())))
+                        let cached = specs.content(digest);
+                        Some((digest, cached.unwrap_or_else(|| content.into())))
                     }),
                 },
                 (None, Some(digest)) => specs.content(digest).map(|content| (digest, content)),
                 (None, None) => None,
             };
             let Some((digest, content)) = content else {
-                fault(name, missing(name, kept));
+                add_error(name, missing(name, stored));
                 continue;
             };
-            if kept.sha256 != Some(digest) {
+            if stored.sha256 != Some(digest) {
                 digests.push((name.as_str(), digest));
             }
             texts.insert(digest, content);
         }
         for name in contents.keys() {
-            let words = "content was sent for this file, but the spec has no entry for it with `from`";
-            fault(name, words.to_owned());
+            let message = "content was sent for this file, but the spec has no entry for it with `from`";
+            add_error(name, message.to_owned());
         }
-        if !faults.is_empty() {
-            return Err(Failure::InvalidSpec(Findings(faults)));
+        if !errors.is_empty() {
+            return Err(Failure::InvalidSpec(Findings(errors)));
         }
         if texts.bytes() > Texts::MAX_BYTES {
-            let (bytes, most) = (texts.bytes(), Texts::MAX_BYTES);
+            let (bytes, max_bytes) = (texts.bytes(), Texts::MAX_BYTES);
             return Err(Failure::invalid(
                 "files",
-                format!("the files total {bytes} bytes, which exceeds the limit of {most}"),
+                format!("the files total {bytes} bytes, which exceeds the limit of {max_bytes}"),
             ));
         }
         specs.offer(&texts);
@@ -131,8 +133,8 @@ impl SpecFiles {
     fn with_edits(&self, text: &str, edits: &[v1::SpecEdit]) -> Result<ResolvedSpec, Failure> {
         // Validation then finds the edited text in the cache.
         let reader = |text: &str| self.specs.read_text(text);
-        let read = reader(text).map_err(Failure::InvalidSpec)?;
-        let edited = edited(text, &read.spec, edits, reader)?;
+        let loaded = reader(text).map_err(Failure::InvalidSpec)?;
+        let edited = edited(text, &loaded.spec, edits, reader)?;
         let edited = with_files(edited.as_deref().unwrap_or(text), edits)?;
         self.resolve(&edited, contents(edits))
     }
@@ -156,15 +158,15 @@ impl SpecFiles {
                 continue;
             };
             let list = NetworkList::convert(content).map_err(|problems| {
-                let finding = Finding::new(format!("files.{name}"), problems);
-                Failure::InvalidSpec(loaded.locate(finding).into())
+                let diagnostic = Finding::new(format!("files.{name}"), problems);
+                Failure::InvalidSpec(loaded.locate(diagnostic).into())
             })?;
             converted.extend(list.map(|list| (name.to_owned(), list)));
         }
         Ok(converted)
     }
 
-    /// The files of the spec `text` that other nodes may not have, by their names.
+    /// Returns the files of the spec `text` that other nodes may not have yet, by name.
     pub(crate) fn new_files(&self, text: &str) -> HashMap<String, String> {
         let specs = &self.specs;
         let newest = specs.document();
@@ -175,14 +177,14 @@ impl SpecFiles {
         let has_files = specs.read_text(text);
         let has_files = has_files.is_ok_and(|loaded| !loaded.spec.files.is_empty());
         let entries = has_files.then(|| entries(text).ok()).flatten();
-        let kept = entries.into_iter().flatten();
-        let kept = kept.filter_map(|(name, entry)| Some((name, entry.kept()?)));
-        let new = kept.filter(|(_, digest)| !is_known(*digest));
+        let digests = entries.into_iter().flatten();
+        let digests = digests.filter_map(|(name, entry)| Some((name, entry.kept()?)));
+        let new = digests.filter(|(_, digest)| !is_known(*digest));
         new.filter_map(|(name, digest)| Some((name, specs.content(digest)?.as_ref().to_owned())))
             .collect()
     }
 
-    /// From the spec `old` to `new`: the difference of their texts, and of the files beside them.
+    /// Returns a unified diff from the spec `old` to `new`, followed by the diffs of their stored files.
     pub(crate) fn difference(
         &self,
         (old_name, old): (&str, &str),
@@ -196,13 +198,13 @@ impl SpecFiles {
         let names: BTreeSet<_> = old.keys().chain(new.keys()).collect();
         for name in names {
             let [before, after] = [&old, &new].map(|entries| entries.get(name));
-            let is_kept = |file: Option<&SpecFile>| file.and_then(SpecFile::kept).is_some();
-            if before == after || !(is_kept(before) || is_kept(after)) {
+            let is_stored = |file: Option<&SpecFile>| file.and_then(SpecFile::kept).is_some();
+            if before == after || !(is_stored(before) || is_stored(after)) {
                 continue;
             }
             let [before, after] = [before, after].map(|file| match file? {
                 SpecFile::Text(text) => Some(text.clone()),
-                SpecFile::Kept(kept) => self.specs.content(kept.sha256?),
+                SpecFile::Kept(stored) => self.specs.content(stored.sha256?),
             });
             let [before, after] = [&before, &after].map(|text| text.as_deref().unwrap_or_default());
             let (old_name, new_name) = (format!("{old_name} {name}"), format!("{new_name} {name}"));
@@ -213,9 +215,9 @@ impl SpecFiles {
     }
 }
 
-/// What to do about an entry whose content nobody has.
-fn missing(name: &str, kept: &KeptFile) -> String {
-    match (&kept.from, kept.sha256) {
+/// Returns the error message for a file whose content is unavailable.
+fn missing(name: &str, file: &KeptFile) -> String {
+    match (&file.from, file.sha256) {
         (Some(from), _) => format!(
             "the file's content was not sent; run the command where {from:?} exists, relative to the spec file"
         ),
@@ -229,25 +231,25 @@ fn missing(name: &str, kept: &KeptFile) -> String {
     }
 }
 
-/// `text` with the entries of `files` that `edits` put or remove.
+/// Returns `text` after adding and removing the `files` entries that `edits` name.
 fn with_files(text: &str, edits: &[v1::SpecEdit]) -> Result<String, Failure> {
     let mut text = text.to_owned();
     for edit in edits.iter().filter(|edit| !edit.file.is_empty()) {
         let name = edit.file.as_str();
-        let refused = |field, problem| Err(Failure::invalid(field, problem));
-        if let Some(fault) = SpecFile::fault_of_name(name) {
-            return refused("file", fault);
+        let invalid = |field, problem| Err(Failure::invalid(field, problem));
+        if let Some(error) = SpecFile::fault_of_name(name) {
+            return invalid("file", error);
         }
         text = match edit.action() {
             Action::Put => with_entry(&text, name)?,
             Action::Remove => without_entry(&text, name)?,
-            _ => return refused("action", "a file can only be put or removed".to_owned()),
+            _ => return invalid("action", "a file can only be put or removed".to_owned()),
         };
     }
     Ok(text)
 }
 
-/// The contents that `edits` put, by the names of their files; the last of each counts.
+/// Returns the contents that `edits` put, by file name. The last edit of each file wins.
 fn contents(edits: &[v1::SpecEdit]) -> HashMap<String, String> {
     let mut contents = HashMap::new();
     for edit in edits.iter().filter(|edit| !edit.file.is_empty()) {

@@ -1,11 +1,15 @@
-//! Changes to the spec. No other crate writes it.
+//! Validates, edits, rolls out and commits the spec. No other crate writes the spec.
 //!
-//! Start at [`Changes::apply`], which shows the whole path. Each module depends only on those below it:
+//! [`Changes`] holds the services that RPC handlers use. Start at [`Changes::apply`], which shows the whole path of a
+//! change. [`Rollouts`] implements the state transitions of a rollout, and the leader's [`RolloutController`] triggers
+//! them.
 //!
-//! - [`rpc`]: the handlers.
-//! - [`rollout`]: canaries and waves. It learns about traffic and health through [`NodeStatistics`] and [`CriticalProblems`].
-//! - [`commit`]: the ordered writes, and the lock for edits. [`rollout_store`]: the rollout's record in the overrides.
-//! - [`validate`]: from text to a `ValidatedSpec`.
+//! Each module depends only on those below it:
+//!
+//! - [`rpc`]: the RPC handlers.
+//! - [`rollout`]: canaries and waves. It reads traffic and health through [`NodeStatistics`] and [`CriticalProblems`].
+//! - [`commit`]: the ordered writes, and the edit lock. [`rollout_store`]: the rollout's record in the overrides.
+//! - [`validate`]: turns text into a `ValidatedSpec`.
 //! - [`files`]: the files that accompany a spec. [`edit`]: edits of the YAML text that preserve comments.
 #![cfg_attr(
     test,

@@ -1,6 +1,6 @@
-//! Writes of the rollout record, which is a field of the overrides document.
+//! Updates the rollout record, which is a field of the overrides document.
 //!
-//! Commits of the spec and the rollout's own transitions both use these, so they never write the spec.
+//! Spec commits and rollout transitions both depend on this module, so it never writes the spec.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,10 +15,10 @@ use hafleet_model::spec::Finding;
 use hafleet_model::{Digest, Document, NodeId, Overrides, Revision, Stamp, Texts};
 use hafleet_state::{Author, Fleet, OverridesUpdate, now_ms, unwritten};
 
-/// Why the last wave is over.
+/// The reason why the last wave ended.
 #[derive(Debug, Clone)]
 pub(crate) enum Ending {
-    /// The spec stays, with this verdict of the last wave.
+    /// The spec remains in place, with this verdict for the last wave.
     Completed(Conclusion),
     Failed(String),
     Aborted(String),
@@ -26,7 +26,8 @@ pub(crate) enum Ending {
 }
 
 impl Ending {
-    /// Returns the ending of a rollout whose spec stays, although a change by `author` has cut its analysis short.
+    /// Returns the ending of a rollout whose spec remains in place, but whose analysis a change by `author`
+    /// interrupted.
     pub(crate) fn cut_short(author: &str) -> Self {
         let reason = format!("a change by {author} ended the analysis of the last wave");
         Self::Completed(Conclusion::inconclusive(reason))
@@ -40,17 +41,17 @@ pub(crate) struct RolloutStore {
 }
 
 impl RolloutStore {
-    /// Changes the overrides, unless they have no rollout any more that `is_meant`.
+    /// Applies `change` to the overrides if they still contain a rollout for which `is_expected` returns true.
     pub(crate) async fn change_overrides(
         &self,
-        is_meant: impl Fn(&Rollout) -> bool,
+        is_expected: impl Fn(&Rollout) -> bool,
         author: &str,
         comment: &str,
         files: &Texts,
         change: impl Fn(&mut Overrides),
     ) -> Result<(), Failure> {
         let rewrite = |stored: &Overrides| -> Result<Option<OverridesUpdate>, Failure> {
-            if !stored.rollout.as_deref().is_some_and(&is_meant) {
+            if !stored.rollout.as_deref().is_some_and(&is_expected) {
                 return Ok(None);
             }
             let mut overrides = stored.clone();
@@ -68,17 +69,17 @@ impl RolloutStore {
             .map(drop)
     }
 
-    /// Does `change` to the rollout that is stored, if `is_meant` takes it for the right one, and has it hold for as long as its plan says.
+    /// Applies `change` to the stored rollout if `verify` accepts it, and renews its deadline according to its plan.
     pub(crate) async fn change_rollout(
         &self,
         author: &str,
         comment: &str,
-        is_meant: impl Fn(&Rollout) -> Result<(), Failure>,
+        verify: impl Fn(&Rollout) -> Result<(), Failure>,
         change: impl Fn(&mut Rollout),
     ) -> Result<Written, Failure> {
         let rewrite = |stored: &Overrides| -> Result<Option<OverridesUpdate>, Failure> {
             let rollout = stored.rollout.as_deref().ok_or(Failure::NoRollout)?;
-            is_meant(rollout)?;
+            verify(rollout)?;
             let mut rollout = rollout.clone();
             change(&mut rollout);
             rollout.renew(now_ms());
@@ -98,21 +99,22 @@ impl RolloutStore {
         written.await?.ok_or(Failure::NoRollout)
     }
 
-    /// Aborts `rollout` because `author` has asked for the fleet's current spec. Returns a warning for the author.
+    /// Aborts `rollout` because `author` reapplied the fleet's current spec. Returns a warning for the author.
     pub(crate) async fn abort_for_current_spec(
         &self,
         rollout: &Rollout,
         author: &str,
     ) -> Result<Finding, Failure> {
         let reason = format!("{author} applied the fleet's spec again");
-        let is_it = |stored: &Rollout| stored.is_of(rollout);
-        let take_back = |overrides: &mut Overrides| overrides.take_back(reason.clone(), now_ms());
-        self.change_overrides(is_it, author, &reason, &Texts::default(), take_back)
+        let is_expected = |stored: &Rollout| stored.is_of(rollout);
+        let roll_back = |overrides: &mut Overrides| overrides.take_back(reason.clone(), now_ms());
+        self.change_overrides(is_expected, author, &reason, &Texts::default(), roll_back)
             .await?;
         Ok(Finding::new("", ended(rollout)))
     }
 
-    /// Before `spec` is written: takes back a candidate that nodes would run again beside it. Says whose trial `spec` ends.
+    /// Prepares for writing `spec` by rolling back any candidate that the write would revive. Returns a warning if
+    /// `spec` ends a canary.
     pub(crate) async fn make_way(
         &self,
         spec: &str,
@@ -131,13 +133,13 @@ impl RolloutStore {
         let Some(rollout) = stored.rollout.as_ref() else {
             let overrides = self.fleet.overrides.document();
             if let Some(overrides) = overrides.filter(|_| !force) {
-                // Nodes that lack the end of a trial would begin it anew beside an earlier spec.
+                // Nodes that missed the end of a canary would restart it if its base spec were restored.
                 let confirmed = self
                     .fleet
                     .cluster
                     .confirm(&overrides, author, Duration::ZERO);
-                let holding = confirmed.await.holding;
-                self.require_commit(holding.is_committed, holding.nodes.len())?;
+                let replication = confirmed.await.holding;
+                self.require_commit(replication.is_committed, replication.nodes.len())?;
             }
             return Ok(None);
         };
@@ -157,15 +159,16 @@ impl RolloutStore {
             }
             return Ok(None);
         }
-        let holding = self.fleet.overrides.holding();
+        let active = self.fleet.overrides.holding();
         Ok(current.and_then(|current| {
-            let rollout = holding.rollout_beside(current)?;
+            let rollout = active.rollout_beside(current)?;
             let is_promoted = rollout.change_of(current)?.makes == digest;
             (!is_promoted).then(|| Finding::new("", ended(rollout)))
         }))
     }
 
-    /// Rejects a spec write while no quorum has stored the end of the last canary, which the spec could revive (invariant I16).
+    /// Rejects a spec write until a quorum has stored the end of the last canary, which the spec could revive
+    /// (invariant I16).
     fn require_commit(&self, is_committed: bool, stored_by: usize) -> Result<(), Failure> {
         let view = self.fleet.view();
         // Without leadership or a quorum, the spec write itself fails with a more precise error.
@@ -215,13 +218,13 @@ impl RolloutStore {
                     reason.clone()
                 }
             };
-            // A rollout that has begun meanwhile keeps its files.
+            // A rollout that has started in the meantime keeps its files.
             let current = self.fleet.overrides.document();
             let files = current.filter(|_| overrides.rollout.is_some());
             Ok(Some(OverridesUpdate {
                 overrides,
                 comment,
-                files: files.map(|one| one.texts().clone()).unwrap_or_default(),
+                files: files.map(|document| document.texts().clone()).unwrap_or_default(),
             }))
         };
         self.fleet
@@ -242,19 +245,20 @@ impl RolloutStore {
         }
     }
 
-    /// Records the revision `stamp`, which was committed without a canary, as a last wave. The leader then analyses it under `plan`.
+    /// Records `revision_id`, which was committed without a canary, as a last wave. The leader then analyses it under
+    /// `plan`.
     pub(crate) async fn guard(
         &self,
         plan: Plan,
-        stamp: Stamp,
+        revision_id: Stamp,
         intent: Intent,
     ) -> Result<(), Failure> {
         let mut rollout = Rollout {
             changes: Vec::new(),
-            given: stamp.digest,
+            given: revision_id.digest,
             nodes: BTreeSet::new(),
             plan: Some(Plan {
-                promoted: Some(stamp.revision),
+                promoted: Some(revision_id.revision),
                 ..plan
             }),
             provenance: Provenance {
@@ -281,7 +285,8 @@ impl RolloutStore {
         written.await.map(drop)
     }
 
-    /// Returns the verdict of a whole rollout. Idle nodes in the last wave take nothing away from the canary's evidence, but alarms do.
+    /// Returns the verdict of a whole rollout. Idle nodes in the last wave do not weaken the canary's verdict, but
+    /// alarms do.
     fn overall(&self, rollout: &Rollout, last: &Conclusion) -> Conclusion {
         let Some(plan) = rollout
             .plan
@@ -306,7 +311,7 @@ impl RolloutStore {
     }
 }
 
-/// Refuses a `newest` spec that is not the one that is `expected`.
+/// Fails with a conflict unless the `newest` spec has the `expected` revision.
 pub(crate) fn expect_spec(expected: Revision, newest: &Document) -> Result<(), Failure> {
     let current = newest.revision();
     match current == expected {
@@ -318,7 +323,7 @@ pub(crate) fn expect_spec(expected: Revision, newest: &Document) -> Result<(), F
     }
 }
 
-/// That something else takes the place of what `rollout` has nodes run.
+/// Returns the warning that a change ends the canary of `rollout`.
 pub(crate) fn ended(rollout: &Rollout) -> String {
     let names = node_names(&rollout.nodes);
     let author = &rollout.provenance.author;

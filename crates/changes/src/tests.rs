@@ -1,4 +1,4 @@
-//! Commits and rollouts in a fleet of one node, without RPC handlers.
+//! Tests commits and rollouts in a single-node fleet, without RPC handlers.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, mpsc};
@@ -141,7 +141,7 @@ async fn edit_reaches_the_candidate_and_survives_its_promotion() {
     add_server(&changes).await.unwrap();
     assert!(spec(&changes).contains("s2") && !spec(&changes).contains("maxconn"));
 
-    // A canary has a candidate beside whichever of the two specs it has stored (invariant I19).
+    // A canary has a candidate for both the old and the edited spec, whichever it has stored (invariant I19).
     let (stored, edited) = changes.fleet.rollout().unwrap();
     let before = stored.change_of(Digest::of(BASE.as_bytes())).unwrap();
     assert_eq!(before.apply(BASE), Some(candidate()));
@@ -162,7 +162,7 @@ async fn abort_ends_a_canary_and_keeps_the_spec() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn single_node_commits_at_once_and_abort_restores_the_previous_spec() {
+async fn single_node_commits_immediately_and_abort_restores_previous_spec() {
     let (_node, changes) = leader().await;
     let proposal = Proposal {
         text: candidate(),
@@ -207,7 +207,7 @@ async fn controller_rolls_back_a_candidate_that_haproxy_rejects() {
     assert_eq!(spec(&changes), BASE);
 }
 
-/// Runs `call` where its parsing cannot start before the deadline has passed.
+/// Runs `call` on a runtime in which parsing cannot start until the deadline has passed.
 fn past_deadline<T>(call: impl Future<Output = T>) -> T {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     builder

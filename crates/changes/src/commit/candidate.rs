@@ -1,4 +1,4 @@
-//! Edits of the fleet's spec while some nodes try another one, which gets them too.
+//! Applies edits of the fleet's spec to the candidate of a running canary as well.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,25 +17,27 @@ use crate::edit::describe_edits;
 use crate::files::ResolvedSpec;
 use crate::rollout_store::ended;
 
-/// What edits of the fleet's spec mean for a trial.
+/// The effect of spec edits on a running canary.
 pub(crate) enum CandidateEffect {
-    /// There is none that they could reach.
+    /// No canary is affected.
     None,
-    /// It goes on with them.
+    /// The canary continues with the edited candidate.
     GoesOn,
-    /// It ends once they are written, since what is tried cannot have them.
+    /// The canary ends once the edits are committed, because they cannot be applied to its candidate.
     Ends(CanaryEnding),
 }
 
-/// The end of a trial, and why.
+/// A canary that has to end, with the reason.
 pub(crate) struct CanaryEnding {
     rollout: Arc<Rollout>,
     reason: String,
 }
 
 impl SpecWriter {
-    /// Before `current`, the fleet's spec, becomes `next` by `edits`: makes them in what nodes try beside it, too. The overrides have
-    /// both candidates then, so that these nodes go from one to the other when they store `next`.
+    /// Applies `edits` to the candidate, before they turn the fleet's spec `current` into `next`.
+    ///
+    /// The overrides then contain both candidates, so each canary switches to the edited candidate when it stores
+    /// `next`.
     pub(crate) async fn edit_candidate(
         &self,
         current: &Document,
@@ -44,7 +46,7 @@ impl SpecWriter {
         intent: &Intent,
     ) -> Result<CandidateEffect, Failure> {
         let rollout = self.fleet.rollout();
-        // What is forced takes every trial back.
+        // A forced write rolls back any canary.
         let rollout = rollout.filter(|_| !intent.force);
         let Some((rollout, text)) = rollout else {
             return Ok(CandidateEffect::None);
@@ -59,38 +61,39 @@ impl SpecWriter {
         }
         let edited = occupy(|| rollout.edited((current.body(), next), &edited));
         let rewrite = |overrides: &mut Overrides| {
-            if let Some(tried) = &mut overrides.rollout {
-                Arc::make_mut(tried).changes.clone_from(&edited.changes);
+            if let Some(stored_rollout) = &mut overrides.rollout {
+                Arc::make_mut(stored_rollout).changes.clone_from(&edited.changes);
             }
         };
         let comment = format!("{} in the canary's spec", intent.comment);
-        let is_it = |stored: &Rollout| stored.is_of(&rollout);
+        let is_expected = |stored: &Rollout| stored.is_of(&rollout);
         self.store
-            .change_overrides(is_it, &intent.author, &comment, &files, rewrite)
+            .change_overrides(is_expected, &intent.author, &comment, &files, rewrite)
             .await?;
         Ok(CandidateEffect::GoesOn)
     }
 
-    /// Ends a trial whose candidate cannot have what the fleet's spec has now; what the caller is to know of it.
+    /// Rolls back a canary whose candidate could not be edited. Returns a warning for the caller.
     pub(crate) async fn end_canary(&self, ending: CanaryEnding, author: &str) -> Finding {
         let CanaryEnding { rollout, reason } = ending;
-        let take_back = |overrides: &mut Overrides| overrides.take_back(reason.clone(), now_ms());
+        let roll_back = |overrides: &mut Overrides| overrides.take_back(reason.clone(), now_ms());
         let files = Texts::default();
-        let is_it = |stored: &Rollout| stored.is_of(&rollout);
-        let taken_back = self
+        let is_expected = |stored: &Rollout| stored.is_of(&rollout);
+        let rolled_back = self
             .store
-            .change_overrides(is_it, author, &reason, &files, take_back);
-        if let Err(failure) = taken_back.await {
-            // Beside this spec it does not hold anyway.
+            .change_overrides(is_expected, author, &reason, &files, roll_back);
+        if let Err(failure) = rolled_back.await {
+            // The canary does not apply to the new spec, so the stale record is harmless.
             tracing::warn!(%failure, "failed to remove an ended canary from the overrides; it will expire");
         }
         Finding::new("", format!("{}: {reason}", ended(&rollout)))
     }
 
-    /// Validates what `edits` made of the candidate `text`, beside the spec `next`. Returns its text and the files of both candidates.
+    /// Validates the result of applying `edits` to the candidate `text`, against the spec `next`. Returns the edited
+    /// text and the files of both candidates.
     ///
     /// # Errors
-    /// Why it cannot have them.
+    /// Returns the reason why the edits cannot be applied to the candidate.
     async fn validate_candidate(
         &self,
         text: &str,
@@ -98,11 +101,11 @@ impl SpecWriter {
         next: &str,
         edits: &[v1::SpecEdit],
     ) -> Result<(String, Texts), String> {
-        let refused = |failure: Failure| {
-            let words = describe_edits(edits);
-            format!("cannot {words} in the canary's spec: {}", with_causes(&failure))
+        let rejection = |failure: Failure| {
+            let description = describe_edits(edits);
+            format!("cannot {description} in the canary's spec: {}", with_causes(&failure))
         };
-        let edited = edited.map_err(refused)?;
+        let edited = edited.map_err(rejection)?;
         if edited.text == next {
             return Err("the fleet's spec is now identical to the canary's".to_owned());
         }
@@ -113,12 +116,12 @@ impl SpecWriter {
         let validated =
             self.validator
                 .validate(&edited.text, SpecOrigin::Stored, Stopwatch::default());
-        let mut files = validated.await.map_err(refused)?.files;
+        let mut files = validated.await.map_err(rejection)?.files;
         let before = self
             .validator
             .files
             .resolve(text, HashMap::new())
-            .map_err(refused)?;
+            .map_err(rejection)?;
         for (digest, file) in before.texts.iter() {
             files.insert(digest, Arc::clone(file));
         }

@@ -1,6 +1,7 @@
-//! Address lists on their way into the spec.
+//! Normalises the deny lists that edits add to the spec.
 //!
-//! `hafleet file put` usually runs unattended with a feed, so it skips and reports bad lines of a deny list. `apply` skips nothing.
+//! `hafleet file put` usually runs unattended with a feed, so it skips and reports invalid lines of a deny list.
+//! `apply` skips nothing.
 
 use std::sync::Arc;
 
@@ -34,14 +35,14 @@ impl SpecWriter {
                 false => lists.guard().parse_deny_list(&edit.content, previous),
             });
             let objection = occupy(|| list.objection(NetworkList::first_words(previous).count()));
-            if let Some(why) = objection.filter(|_| !edit.allow_shorter) {
+            if let Some(reason) = objection.filter(|_| !edit.allow_shorter) {
                 let skipped = list.problems().map(|problems| format!(" ({problems})"));
                 let problem = format!(
-                    "{name} is a deny list, and {why}{}; keeping the previous list. If the new list \
+                    "{name} is a deny list, and {reason}{}; keeping the previous list. If the new list \
                      is correct, add --allow-shorter",
                     skipped.unwrap_or_default()
                 );
-                lists.refuse(name, why, Arc::clone(previous));
+                lists.refuse(name, reason, Arc::clone(previous));
                 return Err(Failure::invalid("content", problem));
             }
             let problems = list.problems();

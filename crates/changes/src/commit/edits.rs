@@ -1,7 +1,7 @@
-//! Small changes to the fleet's spec, each made to the newest one.
+//! Commits edits, each against the newest spec.
 //!
-//! One is made after the other, so that none is refused for another's. Those that come while one is being made, from the same caller,
-//! become one revision together.
+//! Edits are serialised so that they do not conflict with each other. Edits from one caller that arrive during a commit
+//! are batched into one revision.
 
 use std::sync::Arc;
 
@@ -18,14 +18,14 @@ use tokio::sync::oneshot;
 use super::{Cause, SpecWriter};
 use crate::edit::describe_edits;
 
-/// So often a change is made anew because another write came between.
+/// The maximum number of attempts to commit an edit that conflicts with concurrent writes.
 const ATTEMPTS: usize = 5;
-/// What the first spec of a fleet is made of.
+/// The spec to which edits are applied if the fleet has no spec yet.
 pub const EMPTY: &str = "version: 1\n";
-/// The most calls that become one revision.
+/// The maximum number of queued calls that are batched into one revision.
 const TOGETHER: usize = 64;
 
-/// A call that whoever has its turn may answer as well.
+/// A queued call that the holder of the edit lock may commit along with its own.
 #[derive(Debug)]
 pub(crate) struct Waiting {
     edits: Arc<[v1::SpecEdit]>,
@@ -43,24 +43,24 @@ impl SpecWriter {
         mut intent: Intent,
     ) -> Result<Written, Failure> {
         // Only a call without options can share a revision with others.
-        let is_plain = expected.is_none()
+        let can_batch = expected.is_none()
             && intent.comment.is_empty()
             && !intent.force
             && origin != SpecOrigin::Untested;
         if intent.comment.is_empty() {
             intent.comment = describe_edits(edits);
         }
-        let (answer, mut answered) = oneshot::channel();
-        if is_plain {
+        let (sender, mut receiver) = oneshot::channel();
+        if can_batch {
             self.waiting.lock().push(Waiting {
                 edits: Arc::clone(edits),
                 author: intent.author.clone(),
-                answer,
+                answer: sender,
             });
         }
         let _lock = self.edit_lock.lock().await;
-        let mut written = answered.try_recv().ok();
-        if written.is_none() && is_plain {
+        let mut written = receiver.try_recv().ok();
+        if written.is_none() && can_batch {
             written = self.make_together(&intent.author, edits).await;
         }
         let mut written = match written {
@@ -71,41 +71,43 @@ impl SpecWriter {
         Ok(written)
     }
 
-    /// The calls of `author` that wait, in the order in which they came, without the one with `edits` itself.
+    /// Dequeues the pending calls of `author` in arrival order, excluding the call that `edits` belongs to.
     fn take_waiting(&self, author: &str, edits: &Arc<[v1::SpecEdit]>) -> Vec<Waiting> {
-        let mut waiting = self.waiting.lock();
-        // Who has gone away gets nothing.
-        waiting.retain(|call| !Arc::ptr_eq(&call.edits, edits) && !call.answer.is_closed());
+        let mut pending = self.waiting.lock();
+        // Also drop calls that were cancelled.
+        pending.retain(|call| !Arc::ptr_eq(&call.edits, edits) && !call.answer.is_closed());
         let mut taken = 0;
         let is_taken = |call: &mut Waiting| {
             let is_taken = call.author == author && taken < TOGETHER;
             taken += usize::from(is_taken);
             is_taken
         };
-        waiting.extract_if(.., is_taken).collect()
+        pending.extract_if(.., is_taken).collect()
     }
 
-    /// Makes `edits` and those of the calls of `author` that wait, and answers these. None where there are no others, or where one of
-    /// them cannot be had: then each is made alone, and none is refused for another's fault.
+    /// Commits `edits` together with the pending calls of `author`, and replies to those calls.
+    ///
+    /// Returns `None` if no call is pending or the batch fails. Each call is then committed separately, so an invalid
+    /// edit fails only its own call.
     async fn make_together(&self, author: &str, edits: &Arc<[v1::SpecEdit]>) -> Option<Written> {
         let others = self.take_waiting(author, edits);
         if others.is_empty() {
             return None;
         }
-        let all = others.iter().flat_map(|call| call.edits.iter());
-        let all: Arc<[_]> = edits.iter().chain(all).cloned().collect();
-        let intent = Intent::new(author.to_owned(), describe_edits(&all), false);
+        let batch = others.iter().flat_map(|call| call.edits.iter());
+        let batch: Arc<[_]> = edits.iter().chain(batch).cloned().collect();
+        let intent = Intent::new(author.to_owned(), describe_edits(&batch), false);
         let origin = SpecOrigin::to_apply(false);
-        let written = self.make(&all, origin, None, intent).await.ok()?;
+        let written = self.make(&batch, origin, None, intent).await.ok()?;
         for call in others {
-            // Who is not there any more has its change all the same, as if the answer had been lost.
+            // If the caller has disconnected, its edit is still committed, as if the response had been lost.
             let _ = call.answer.send(written.clone());
         }
         Some(written)
     }
 
-    /// Makes `edits` to the newest spec, which is to be the revision `expected` if one is given; to an empty one where there is none
-    /// yet.
+    /// Applies `edits` to the newest spec, or to an empty spec if there is none, and commits the result. Retries after
+    /// a conflict unless the caller requires the revision `expected`.
     async fn make(
         &self,
         edits: &Arc<[v1::SpecEdit]>,
@@ -126,7 +128,7 @@ impl SpecWriter {
             let text = current.as_deref().map_or(EMPTY, Document::body);
             let edited = self.validator.files.edit(text, edits).await?;
             let edited = edited.map_err(|failure| match failure {
-                // What it names is not there, as nothing is.
+                // The item is missing because the fleet has no spec at all.
                 Failure::InvalidArgument {
                     field: field @ ("backend" | "server" | "load_balancer"),
                     ..
@@ -144,21 +146,21 @@ impl SpecWriter {
         }
     }
 
-    /// What operators have asked of servers by hand, and that hides what `edits` set.
+    /// Returns a warning for each weight in `edits` that an override masks.
     fn hidden(&self, edits: &[v1::SpecEdit]) -> Vec<Finding> {
         let overrides = self.fleet.overrides.newest().value;
-        let set = edits.iter().filter(|edit| edit.action() == Action::Set);
-        let hidden = set.filter_map(|edit| {
+        let updates = edits.iter().filter(|edit| edit.action() == Action::Set);
+        let warnings = updates.filter_map(|edit| {
             let path = format!("{}/{}", edit.backend, edit.server);
-            let asked = overrides.servers.get(&path.parse().ok()?)?;
-            let weight = asked.weight.filter(|_| edit.fields.contains("weight"))?;
+            let server_override = overrides.servers.get(&path.parse().ok()?)?;
+            let weight = server_override.weight.filter(|_| edit.fields.contains("weight"))?;
             let message = format!(
                 "{path} keeps weight {weight} because of an override by {}; run `hafleet server \
                  weight {path}` to remove the override",
-                asked.provenance.author
+                server_override.provenance.author
             );
             Some(Finding::new("", message))
         });
-        hidden.collect()
+        warnings.collect()
     }
 }

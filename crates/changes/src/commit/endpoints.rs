@@ -1,6 +1,8 @@
-//! The change of a backend from servers in the spec to sources. A source that was not asked yet has no servers, and the backend must
-//! not be empty meanwhile. So copies of the old servers stand among the endpoints before the new spec is written. They go when all
-//! sources have answered.
+//! Keeps a backend in service while it moves from static servers to service discovery.
+//!
+//! A source has no servers until it is first polled, and the backend must not be empty in the meantime. The old servers
+//! are therefore copied into the endpoints before the new spec is written. The copies are removed once all sources have
+//! responded.
 
 use std::collections::BTreeSet;
 use std::future::ready;
@@ -10,7 +12,8 @@ use hafleet_model::spec::Backend;
 use hafleet_model::{Endpoints, Spec};
 use hafleet_state::Fleet;
 
-/// Copies the static servers that the spec `text` leaves to discovery into the endpoints. A failure does not stop the commit.
+/// Copies the static servers that the spec `text` replaces with discovery into the endpoints. A failure does not stop
+/// the commit.
 pub(crate) async fn keep_serving(fleet: &Fleet, text: &str, author: &str) {
     let (Some(before), Ok(after)) = (fleet.specs.newest(), fleet.specs.read_text(text)) else {
         return;
@@ -30,11 +33,12 @@ pub(crate) async fn keep_serving(fleet: &Fleet, text: &str, author: &str) {
     }
 }
 
-/// `endpoints` with copies of the servers that would go; none where nothing has to be copied.
+/// Returns `endpoints` with copies of the static servers that discovery replaces, or `None` if there is nothing to
+/// copy.
 fn with_servers_of(before: &Spec, after: &Spec, endpoints: &Endpoints) -> Option<Endpoints> {
     let copies = after.backends.iter().filter_map(|backend| {
-        let there = endpoints.of(&backend.name);
-        if backend.sources.is_empty() || there.iter().any(|one| one.source != OF_SPEC) {
+        let existing = endpoints.of(&backend.name);
+        if backend.sources.is_empty() || existing.iter().any(|endpoint| endpoint.source != OF_SPEC) {
             return None;
         }
         let old = before
@@ -42,25 +46,26 @@ fn with_servers_of(before: &Spec, after: &Spec, endpoints: &Endpoints) -> Option
             .iter()
             .find(|old| old.name == backend.name)?;
         let copies = leaving(old, backend);
-        let is_new = !copies.is_empty() && copies != there;
+        let is_new = !copies.is_empty() && copies != existing;
         is_new.then(|| (backend.name.clone(), copies))
     });
     let copies: Vec<_> = copies.collect();
-    // Most specs leave nothing to sources, and there may be many endpoints.
+    // Most specs replace no static servers, so avoid cloning the endpoints, which may be large.
     if copies.is_empty() {
         return None;
     }
-    let mut wanted = endpoints.clone();
-    wanted.backends.extend(copies);
-    Some(wanted)
+    let mut desired = endpoints.clone();
+    desired.backends.extend(copies);
+    Some(desired)
 }
 
-/// The servers that `after` does not list any more, as endpoints. One by host name has no address here, and goes.
+/// Returns the servers that `after` no longer lists, as endpoints. Backup servers and servers addressed by host name
+/// are omitted.
 fn leaving(before: &Backend, after: &Backend) -> Vec<Endpoint> {
-    let staying: BTreeSet<_> = after.servers.iter().map(|server| &server.name).collect();
+    let remaining: BTreeSet<_> = after.servers.iter().map(|server| &server.name).collect();
     let servers = before.servers.iter();
-    let leaving = servers.filter(|server| !server.backup && !staying.contains(&server.name));
-    let mut copies: Vec<_> = leaving
+    let removed = servers.filter(|server| !server.backup && !remaining.contains(&server.name));
+    let mut copies: Vec<_> = removed
         .filter_map(|server| {
             Some(Endpoint {
                 name: server.name.clone(),
@@ -93,34 +98,34 @@ mod tests {
     }
 
     #[test]
-    fn what_a_source_takes_the_place_of_is_copied_once() {
-        let own = read(
+    fn replaced_static_servers_are_copied_once() {
+        let static_spec = read(
             "servers: [{name: b, address: 192.0.2.2, port: 80}, {name: a, address: 192.0.2.1, port: 80}, \
              {name: spare, address: 192.0.2.3, port: 80, backup: true}]",
         );
         let source = "sources: [{file: {path: /etc/app.json}}]";
-        let found = Endpoints::default();
-        let copied = with_servers_of(&own, &read(source), &found).unwrap();
+        let discovered = Endpoints::default();
+        let copied = with_servers_of(&static_spec, &read(source), &discovered).unwrap();
         assert_eq!(names(&copied), ["a", "b"]);
-        assert_eq!(with_servers_of(&own, &read(source), &copied), None);
+        assert_eq!(with_servers_of(&static_spec, &read(source), &copied), None);
 
-        let beside = format!("servers: [{{name: a, address: 192.0.2.1, port: 80}}], {source}");
-        let copied = with_servers_of(&own, &read(&beside), &found).unwrap();
+        let mixed = format!("servers: [{{name: a, address: 192.0.2.1, port: 80}}], {source}");
+        let copied = with_servers_of(&static_spec, &read(&mixed), &discovered).unwrap();
         assert_eq!(names(&copied), ["b"]);
     }
 
     #[test]
-    fn nothing_is_copied_where_nothing_would_be_missed() {
-        let own = read("servers: [{name: a, address: 192.0.2.1, port: 80}]");
-        let found = Endpoints::default();
-        assert_eq!(with_servers_of(&own, &read("servers: []"), &found), None);
+    fn nothing_is_copied_unless_discovery_replaces_servers() {
+        let static_spec = read("servers: [{name: a, address: 192.0.2.1, port: 80}]");
+        let discovered = Endpoints::default();
+        assert_eq!(with_servers_of(&static_spec, &read("servers: []"), &discovered), None);
         let source = read("sources: [{file: {path: /etc/app.json}}]");
-        assert_eq!(with_servers_of(&source, &source, &found), None);
-        // Another source has found some already.
-        let mut found = with_servers_of(&own, &source, &found).unwrap();
-        for server in found.backends.values_mut().flatten() {
+        assert_eq!(with_servers_of(&source, &source, &discovered), None);
+        // A source has already discovered servers.
+        let mut discovered = with_servers_of(&static_spec, &source, &discovered).unwrap();
+        for server in discovered.backends.values_mut().flatten() {
             server.source = "file".to_owned();
         }
-        assert_eq!(with_servers_of(&own, &source, &found), None);
+        assert_eq!(with_servers_of(&static_spec, &source, &discovered), None);
     }
 }

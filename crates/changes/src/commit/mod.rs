@@ -33,18 +33,18 @@ pub(crate) struct SpecWriter {
     traces: Traces,
     /// Held during an edit, the start of a canary and a promotion, so that no candidate misses an edit (invariant I19).
     edit_lock: tokio::sync::Mutex<()>,
-    /// Edits that wait for the lock, and that its holder may commit together with its own.
+    /// Edits that are waiting for the lock. Its holder may commit them together with its own.
     waiting: Mutex<Vec<Waiting>>,
 }
 
-/// The relation of a committed spec to the one before it.
+/// The relation of a committed spec to the previous spec.
 #[derive(Clone, Copy)]
 pub(crate) enum Cause<'a> {
-    /// It replaces that spec.
+    /// The spec replaces the previous spec.
     Replace,
-    /// It is the result of these edits, which a candidate must get too.
+    /// The spec results from these edits, which must also be applied to any candidate.
     Edits(&'a Arc<[v1::SpecEdit]>),
-    /// It rolls back a last wave. The caller records the end of that rollout.
+    /// The spec rolls back a last wave. The caller records the end of that rollout.
     Revert,
 }
 
@@ -60,7 +60,7 @@ impl SpecWriter {
         }
     }
 
-    /// Validates `text` for a commit with `intent`, if this node leads.
+    /// Validates `text` for a commit with `intent`. Fails unless this node is the leader.
     pub(crate) async fn validate<'a>(
         &self,
         text: &'a str,
@@ -89,7 +89,7 @@ impl SpecWriter {
             Cause::Edits(edits) if !edits.is_empty() => Some(edits),
             _ => None,
         };
-        // 1a. The overrides get the edited candidate.
+        // 1a. Write the edited candidate to the overrides.
         let effect = match current.as_ref().zip(edits) {
             Some((current, edits)) => self.edit_candidate(current, text, edits, &intent).await?,
             None => CandidateEffect::None,
@@ -102,14 +102,14 @@ impl SpecWriter {
             Written::as_it_is(&self.fleet.cluster, &current, author).await
         } else {
             spec.stopwatch.begin("store it on a majority");
-            // 1b. Or they lose a candidate that the new spec would revive.
+            // 1b. Otherwise roll back any candidate that the new spec would revive.
             if let CandidateEffect::None = effect {
                 spec.warnings
                     .extend(self.store.make_way(text, Author::of(&intent)).await?);
             }
-            // 2. The endpoints get the static servers that the new spec leaves to discovery.
+            // 2. Copy the static servers that discovery replaces into the endpoints.
             keep_serving(&self.fleet, text, author).await;
-            // 3. The spec.
+            // 3. Write the spec.
             let request = WriteRequest {
                 kind: DocumentKind::Spec,
                 body: text.into(),
@@ -120,7 +120,7 @@ impl SpecWriter {
                 texts: spec.files,
             };
             let written = self.fleet.cluster.write(request).await.map_err(unwritten)?;
-            // 4a. The overrides record the end of a canary that cannot take the edits.
+            // 4a. Record the end of a canary whose candidate could not be edited.
             if let CandidateEffect::Ends(ending) = effect {
                 spec.warnings.push(self.end_canary(ending, author).await);
             }
@@ -128,7 +128,7 @@ impl SpecWriter {
                 .add(&written.header, Work::Write, &spec.stopwatch.take(), None);
             Written::from(written)
         };
-        // 4b. Or the end of a last wave.
+        // 4b. Record the end of a last wave.
         let revision = Some(written.header.stamp.revision);
         let last_wave = last_wave.filter(|_| !matches!(cause, Cause::Revert));
         if let Some(rollout) = last_wave.filter(|rollout| rollout.promoted() != revision) {
@@ -173,7 +173,8 @@ impl SpecWriter {
             .await
     }
 
-    /// Has the overrides say that the nodes of `rollout` run its candidate, whose files these are, beside the spec `expected`.
+    /// Stores `rollout` and its candidate's `files` in the overrides, provided that the spec still has the revision
+    /// `expected`.
     pub(crate) async fn store_candidate(
         &self,
         rollout: &Arc<Rollout>,
@@ -181,14 +182,14 @@ impl SpecWriter {
         expected: Revision,
     ) -> Result<Option<hafleet_cluster::Written>, Failure> {
         let author = &rollout.provenance.author;
-        // An edit that is being made would miss it.
+        // Without the lock, a concurrent edit would not be applied to the candidate.
         let _lock = self.edit_lock.lock().await;
         let rewrite = |stored: &Overrides| -> Result<Option<OverridesUpdate>, Failure> {
             let newest = self.fleet.specs.document().ok_or(Failure::NoSpec)?;
             expect_spec(expected, &newest)?;
             let mut overrides = stored.clone();
-            let is_other = |before: &Arc<Rollout>| before.given != rollout.given;
-            if stored.rollout.as_ref().is_some_and(is_other) {
+            let is_different = |before: &Arc<Rollout>| before.given != rollout.given;
+            if stored.rollout.as_ref().is_some_and(is_different) {
                 overrides.take_back(format!("{author} replaced it with another spec"), now_ms());
             }
             overrides.rollout = Some(Arc::clone(rollout));

@@ -1,3 +1,4 @@
+//! Tests that edits change only the affected lines of a spec.
 use hafleet_model::spec::load;
 
 use super::*;
@@ -42,7 +43,7 @@ fn done(edits: &[v1::SpecEdit]) -> Result<Option<String>, Failure> {
     })
 }
 
-/// The lines that `edits` take out and put in.
+/// Returns the lines that `edits` remove and add.
 fn lines(edits: &[v1::SpecEdit]) -> Vec<String> {
     let after = done(edits).unwrap().expect("a change");
     let diff = hafleet_model::diff::unified("a", SPEC, "b", &after);
@@ -52,7 +53,7 @@ fn lines(edits: &[v1::SpecEdit]) -> Vec<String> {
 }
 
 #[test]
-fn a_server_comes_in_the_style_of_the_one_before() {
+fn added_server_matches_style_of_previous_item() {
     let server = r#"{"address": "10.0.0.9", "port": 8080}"#;
     assert_eq!(
         lines(&[edit(Action::Add, "app/z", server)]),
@@ -69,7 +70,7 @@ fn a_server_comes_in_the_style_of_the_one_before() {
 }
 
 #[test]
-fn only_what_changes_is_written_anew() {
+fn only_changed_lines_are_rewritten() {
     assert_eq!(
         lines(&[edit(Action::Set, "app/a", r#"{"port": 81}"#)]),
         [
@@ -110,57 +111,57 @@ fn several_edits_are_one_change() {
 }
 
 #[test]
-fn a_repeated_call_changes_nothing_and_another_is_refused() {
+fn repeated_edit_is_idempotent_and_invalid_edit_is_rejected() {
     let same = r#"{"address": "10.0.0.1", "port": 80}"#;
     let edits = [
         edit(Action::Add, "app/a", same),
         edit(Action::Remove, "app/gone", ""),
     ];
     assert_eq!(done(&edits).unwrap(), None);
-    let words = |edits: &[v1::SpecEdit]| done(edits).unwrap_err().to_string();
+    let error_message = |edits: &[v1::SpecEdit]| done(edits).unwrap_err().to_string();
     let other = r#"{"address": "10.0.0.1", "port": 81}"#;
-    let refused = words(&[edit(Action::Add, "app/a", other)]);
+    let conflict = error_message(&[edit(Action::Add, "app/a", other)]);
     assert!(
-        refused.contains("`port` is 80, not 81; use `hafleet server set`"),
-        "{refused}"
+        conflict.contains("`port` is 80, not 81; use `hafleet server set`"),
+        "{conflict}"
     );
-    let near = words(&[edit(Action::Set, "appp/a", other)]);
-    assert!(near.contains("did you mean \"app\""), "{near}");
-    let unknown = words(&[edit(Action::Add, "app/z", r#"{"prot": 1}"#)]);
+    let misspelled = error_message(&[edit(Action::Set, "appp/a", other)]);
+    assert!(misspelled.contains("did you mean \"app\""), "{misspelled}");
+    let unknown = error_message(&[edit(Action::Add, "app/z", r#"{"prot": 1}"#)]);
     assert!(unknown.contains("prot"), "{unknown}");
-    assert!(words(&[edit(Action::Add, "app/z", "[")]).contains("JSON"));
+    assert!(error_message(&[edit(Action::Add, "app/z", "[")]).contains("JSON"));
     let bad = r#"{"address": "10.0.0.1", "port": 0}"#;
     assert!(done(&[edit(Action::Add, "app/z", bad)]).is_err());
 }
 
 #[test]
-fn a_backend_that_has_got_more_since_is_the_same_to_who_adds_it_again() {
+fn adding_existing_backend_compares_only_given_fields() {
     let add = |fields: &str| done(&[edit(Action::Add, "app", fields)]);
     assert_eq!(add("").unwrap(), None);
     assert_eq!(add(r#"{"balance": "roundrobin"}"#).unwrap(), None);
-    let refused = add(r#"{"balance": "leastconn"}"#).unwrap_err().to_string();
+    let conflict = add(r#"{"balance": "leastconn"}"#).unwrap_err().to_string();
     assert!(
-        refused.contains("`balance` is roundrobin, not leastconn; use `hafleet backend set`"),
-        "{refused}"
+        conflict.contains("`balance` is roundrobin, not leastconn; use `hafleet backend set`"),
+        "{conflict}"
     );
 }
 
 #[test]
-fn braces_are_no_json_without_quotes() {
+fn flow_style_yaml_is_not_treated_as_json() {
     let text = "{version: 1, backends: [{name: app, servers: [{name: a, address: 10.0.0.1, port: 80}]}]}\n";
     let spec = load(text).unwrap().spec.clone();
     let fields = r#"{"address": "10.0.0.2", "port": 80}"#;
     let edits = [edit(Action::Add, "app/b", fields)];
-    let done = edited(text, &spec, &edits, |text| load(text).map(Arc::new));
-    let done = done.unwrap().unwrap();
+    let result = edited(text, &spec, &edits, |text| load(text).map(Arc::new));
+    let result = result.unwrap().unwrap();
     assert!(
-        done.starts_with("{version: 1") && done.contains("10.0.0.2"),
-        "{done}"
+        result.starts_with("{version: 1") && result.contains("10.0.0.2"),
+        "{result}"
     );
 }
 
 #[test]
-fn load_balancers_come_and_go_between_others() {
+fn load_balancers_can_be_added_changed_and_removed() {
     let edit = |action: Action, name: &str, fields: &str| v1::SpecEdit {
         action: action.into(),
         load_balancer: name.to_owned(),
@@ -219,11 +220,11 @@ fn all_steps(mut text: String, edit: &dyn Fn(Action, &str, &str) -> v1::SpecEdit
     ];
     for step in steps {
         let loaded = load(&text).unwrap();
-        let done = edited(&text, &loaded.spec, std::slice::from_ref(&step), |text| {
+        let result = edited(&text, &loaded.spec, std::slice::from_ref(&step), |text| {
             load(text).map(Arc::new)
         });
-        match done {
-            Ok(Some(done)) => text = done,
+        match result {
+            Ok(Some(edited_text)) => text = edited_text,
             other => panic!("{step:?} of\n{text}\n{other:?}"),
         }
         assert!(!text.contains("roundrobin"), "{text}");

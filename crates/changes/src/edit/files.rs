@@ -1,4 +1,4 @@
-//! The list `files` in the text of a spec: what it names, and how entries and digests get into it.
+//! Reads and edits the `files` mapping in the text of a spec.
 
 use std::collections::BTreeMap;
 
@@ -11,16 +11,15 @@ use yamlpath::{Component, Route};
 use super::text::Text;
 use super::{key, too_special};
 
-/// The key of the list.
 const FILES: &str = "files";
 const SHA256: &str = "sha256";
-/// The most values of a whole spec.
+/// The maximum number of YAML values in a whole spec.
 const MAX_VALUES: usize = 600_000;
 
-/// Entries of `files` by their names, as they are written.
+/// The entries of `files` as written in the text, by name.
 pub(crate) type Entries = BTreeMap<String, SpecFile>;
 
-/// The lines of a text that say `files`, where that has lines of its own.
+/// A spec text split around its block-style `files` section.
 struct Section<'t> {
     before: &'t str,
     lines: &'t str,
@@ -29,44 +28,44 @@ struct Section<'t> {
 
 impl<'t> Section<'t> {
     fn of(text: &'t str) -> Option<Self> {
-        let (mut at, mut begin) = (0, None);
+        let (mut offset, mut start) = (0, None);
         for line in text.split_inclusive('\n') {
             let is_inside = line.starts_with([' ', '\t', '#']) || line.trim().is_empty();
-            match begin {
-                None if line.trim_end() == "files:" => begin = Some(at),
+            match start {
+                None if line.trim_end() == "files:" => start = Some(offset),
                 Some(_) if !is_inside => break,
                 _ => {}
             }
-            at += line.len();
+            offset += line.len();
         }
-        let begin = begin?;
+        let start = start?;
         Some(Self {
-            before: text.get(..begin)?,
-            lines: text.get(begin..at)?,
-            after: text.get(at..)?,
+            before: text.get(..start)?,
+            lines: text.get(start..offset)?,
+            after: text.get(offset..)?,
         })
     }
 }
 
-/// The entries that `text` has, which is the text of a valid spec.
+/// Parses the `files` entries of `text`, which must be a valid spec.
 ///
 /// # Errors
-/// When they are written in a way in which they cannot be read alone.
+/// Fails if the entries use YAML syntax that cannot be parsed separately from the spec.
 pub(crate) fn entries(text: &str) -> Result<Entries, Failure> {
-    let read = |text: &str| {
+    let parse = |text: &str| {
         let root = spec::read(text, MAX_VALUES).ok()?;
         let entries = root.get(FILES).cloned();
         serde_json::from_value(entries.unwrap_or_else(|| json!({}))).ok()
     };
-    let section = Section::of(text).and_then(|section| read(section.lines));
-    let entries = section.or_else(|| read(text));
+    let section = Section::of(text).and_then(|section| parse(section.lines));
+    let entries = section.or_else(|| parse(text));
     entries.ok_or_else(|| too_special("`files` cannot be parsed separately"))
 }
 
-/// `text` with an entry `name` that has its content beside the spec.
+/// Returns `text` with an entry `name` whose content is stored outside the text.
 ///
 /// # Errors
-/// When that cannot be written into it.
+/// Fails if the text cannot be edited in place.
 pub(crate) fn with_entry(text: &str, name: &str) -> Result<String, Failure> {
     let entries = entries(text)?;
     if let Some(SpecFile::Kept(_)) = entries.get(name) {
@@ -79,11 +78,11 @@ pub(crate) fn with_entry(text: &str, name: &str) -> Result<String, Failure> {
         return Ok(text);
     }
     if Section::of(text).is_none() && !is_flow(text) && entries.is_empty() {
-        let without = changed(text, |text| {
+        let without_files = changed(text, |text| {
             text.set(&Route::default(), FILES, &Value::Null)
         });
-        let without = without.unwrap_or_else(|_| text.to_owned());
-        let before = without.trim_end();
+        let without_files = without_files.unwrap_or_else(|_| text.to_owned());
+        let before = without_files.trim_end();
         return Ok(format!("{before}\n{FILES}:\n  {name}: {{}}\n"));
     }
     changed(text, |text| match entries.is_empty() {
@@ -92,10 +91,10 @@ pub(crate) fn with_entry(text: &str, name: &str) -> Result<String, Failure> {
     })
 }
 
-/// `text` without the entry `name`.
+/// Returns `text` without the entry `name`.
 ///
 /// # Errors
-/// When it cannot be taken out of it.
+/// Fails if the text cannot be edited in place.
 pub(crate) fn without_entry(text: &str, name: &str) -> Result<String, Failure> {
     let entries = entries(text)?;
     if !entries.contains_key(name) {
@@ -113,10 +112,10 @@ pub(crate) fn without_entry(text: &str, name: &str) -> Result<String, Failure> {
     }
 }
 
-/// `text` with `digests` in the entries that they are named for.
+/// Returns `text` with the `sha256` field of each named entry set to its digest.
 ///
 /// # Errors
-/// When they cannot be written into it.
+/// Fails if the text cannot be edited in place.
 pub(crate) fn with_digests(text: &str, digests: &[(&str, Digest)]) -> Result<String, Failure> {
     if digests.is_empty() {
         return Ok(text.to_owned());
@@ -131,19 +130,19 @@ pub(crate) fn with_digests(text: &str, digests: &[(&str, Digest)]) -> Result<Str
     if let Some(text) = json {
         return Ok(text);
     }
-    let written = changed(text, |text| {
+    let patched = changed(text, |text| {
         digests.iter().try_for_each(|(name, digest)| {
             let entry = list().with_keys([Component::Key((*name).to_owned().into())]);
             text.set(&entry, SHA256, &digest.to_string().into())
         })
     })?;
-    let entries = entries(&written)?;
-    let is_there = |(name, digest): &(&str, Digest)| {
-        let kept = entries.get(*name).and_then(SpecFile::kept);
-        kept == Some(*digest)
+    let entries = entries(&patched)?;
+    let has_digest = |(name, digest): &(&str, Digest)| {
+        let stored = entries.get(*name).and_then(SpecFile::kept);
+        stored == Some(*digest)
     };
-    match digests.iter().all(is_there) {
-        true => Ok(written),
+    match digests.iter().all(has_digest) {
+        true => Ok(patched),
         false => Err(too_special("the edited text would have a different meaning")),
     }
 }
@@ -156,7 +155,7 @@ fn is_flow(text: &str) -> bool {
     text.trim_start().starts_with('{')
 }
 
-/// `text` after `change`, which sees the lines of `files` alone where these can be read so.
+/// Applies `change` to the `files` section alone if possible, and otherwise to the whole `text`.
 fn changed(
     text: &str,
     change: impl Fn(&mut Text) -> Result<(), Failure>,
@@ -172,16 +171,16 @@ fn changed(
     Ok(whole.text)
 }
 
-/// `text` with `files` after `change`, if it is JSON.
+/// Applies `change` to the `files` object of `text`. Returns `None` if `text` is not JSON.
 fn changed_json(text: &str, change: impl FnOnce(&mut Map<String, Value>)) -> Option<String> {
     let mut root: Map<String, Value> = serde_json::from_str(text).ok()?;
     let files = root.entry(FILES).or_insert_with(|| json!({}));
     change(files.as_object_mut()?);
-    let written = match text.trim_end().contains('\n') {
+    let serialized = match text.trim_end().contains('\n') {
         true => serde_json::to_string_pretty(&root).ok()?,
         false => serde_json::to_string(&root).ok()?,
     };
-    Some(format!("{written}\n"))
+    Some(format!("{serialized}\n"))
 }
 
 #[cfg(test)]
@@ -195,15 +194,15 @@ mod tests {
     }
 
     #[test]
-    fn a_digest_gets_into_its_entry_however_that_is_written() {
-        let written = [
+    fn digest_is_inserted_in_every_notation() {
+        let texts = [
             "version: 1\nfiles:\n  a.map: {from: ./a.map}\n  b.map: {from: b}\nbackends: [] # none\n",
             "version: 1\nfiles:\n  # Of the week.\n  a.map:\n    from: ./a.map\n\n# Servers.\nbackends: []\n",
             "{version: 1, files: {a.map: {from: ./a.map}}}\n",
             r#"{"version": 1, "files": {"a.map": {"from": "./a.map"}}}"#,
             "version: 1\nfiles:\n  a.map: {}\n",
         ];
-        for text in written {
+        for text in texts {
             let changed = with_digests(text, &[("a.map", digest())]).unwrap();
             let entries = entries(&changed).unwrap();
             assert_eq!(entries["a.map"].kept(), Some(digest()), "{changed}");
@@ -215,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_come_and_go() {
+    fn entries_can_be_added_and_removed() {
         let texts = [
             "version: 1\nbackends: []\n",
             "version: 1\nfiles: {}\nbackends: []\n",
@@ -226,9 +225,9 @@ mod tests {
         for text in texts {
             let before = entries(text).unwrap();
             let added = with_entry(text, "a.map").unwrap();
-            let there = entries(&added).unwrap();
-            assert!(matches!(there["a.map"], SpecFile::Kept(_)), "{added}");
-            assert_eq!(there.len(), before.len() + 1, "{added}");
+            let after = entries(&added).unwrap();
+            assert!(matches!(after["a.map"], SpecFile::Kept(_)), "{added}");
+            assert_eq!(after.len(), before.len() + 1, "{added}");
             let removed = without_entry(&added, "a.map").unwrap();
             assert_eq!(entries(&removed).unwrap(), before, "{removed}");
             assert!(spec::load(&removed).is_ok(), "{removed}");
@@ -236,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_in_the_spec_gives_way_to_one_beside_it() {
+    fn stored_file_replaces_inline_content() {
         let text = "version: 1\nfiles:\n  a.lua: |\n    core.log(1)\n  b.map: {from: b}\n";
         let changed = with_entry(text, "a.lua").unwrap();
         let entries = entries(&changed).unwrap();

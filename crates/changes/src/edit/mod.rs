@@ -1,7 +1,8 @@
-//! Small changes to the text of a spec: a server or a backend more, another or gone. What people wrote around it stays.
+//! Adds, changes and removes servers, backends and load balancers in the text of a spec, preserving comments and
+//! formatting.
 //!
-//! Each change is made twice: in what the text says, and in the text. It counts only if the new text, read as any other, says
-//! just that.
+//! Each edit is applied twice: to the parsed spec and to the text. It succeeds only if the edited text parses to the
+//! edited spec.
 
 pub(crate) mod files;
 mod text;
@@ -25,66 +26,68 @@ use text::{Text, flow};
 
 type Fields = Map<String, Value>;
 
-/// `text`, which says `spec`, with all of `edits`; none where all of that is so already. `read` reads what it has become.
+/// Applies `edits` to `text`, whose parsed form is `spec`, and verifies the result with `parse`. Returns `None` if
+/// nothing changes.
 ///
 /// # Errors
-/// What cannot be done, and why.
+/// Fails if an edit is invalid or the text cannot be edited in place.
 pub(crate) fn edited(
     text: &str,
     spec: &Spec,
     edits: &[v1::SpecEdit],
-    read: impl Fn(&str) -> Result<Arc<LoadedSpec>, Findings>,
+    parse: impl Fn(&str) -> Result<Arc<LoadedSpec>, Findings>,
 ) -> Result<Option<String>, Failure> {
-    // The notation of a few lines is read sooner than that of all, and in nearly all texts they are enough.
-    if let Ok(done) = edited_with(text, spec, edits, &read, true) {
-        return Ok(done);
+    // Parsing an excerpt is faster than parsing the whole text, and works for nearly all specs.
+    if let Ok(result) = edited_with(text, spec, edits, &parse, true) {
+        return Ok(result);
     }
-    edited_with(text, spec, edits, &read, false)
+    edited_with(text, spec, edits, &parse, false)
 }
 
-/// `text`, which is the JSON `root` and says `spec`, with what `wanted` has otherwise. What is the same stays as it is written.
-fn edited_json(text: &str, mut root: Value, spec: &Spec, wanted: &Spec) -> Option<String> {
+/// Rewrites the JSON `text`, parsed as `root`, from `spec` to `desired`. Unchanged values keep their original form.
+fn edited_json(text: &str, mut root: Value, spec: &Spec, desired: &Spec) -> Option<String> {
     let (before, after) = (
         serde_json::to_value(spec).ok()?,
-        serde_json::to_value(wanted).ok()?,
+        serde_json::to_value(desired).ok()?,
     );
     merge(&mut root, &before, &after);
-    let is_long = text.trim_end().contains('\n');
-    let text = match is_long {
+    let is_multiline = text.trim_end().contains('\n');
+    let text = match is_multiline {
         true => serde_json::to_string_pretty(&root).ok()?,
         false => root.to_string(),
     };
     Some(format!("{text}\n"))
 }
 
-/// Changes `written`, which says `before`, so that it says `after`. Items of lists are known by their names.
-fn merge(written: &mut Value, before: &Value, after: &Value) {
-    match (&mut *written, before, after) {
+/// Applies the difference between `before` and `after` to `source`, the original JSON of `before`. List items are
+/// matched by name.
+fn merge(source: &mut Value, before: &Value, after: &Value) {
+    match (&mut *source, before, after) {
         _ if before == after => {}
-        (Value::Object(written), Value::Object(before), Value::Object(after)) => {
-            written.retain(|key, _| after.contains_key(key) || !before.contains_key(key));
+        (Value::Object(source), Value::Object(before), Value::Object(after)) => {
+            source.retain(|key, _| after.contains_key(key) || !before.contains_key(key));
             for (key, value) in after {
-                match (written.get_mut(key), before.get(key)) {
+                match (source.get_mut(key), before.get(key)) {
                     (_, Some(before)) if before == value => {}
-                    (Some(written), Some(before)) => merge(written, before, value),
-                    _ => drop(written.insert(key.clone(), value.clone())),
+                    (Some(source), Some(before)) => merge(source, before, value),
+                    _ => drop(source.insert(key.clone(), value.clone())),
                 }
             }
         }
-        (Value::Array(written), Value::Array(before), Value::Array(after)) => {
+        (Value::Array(source), Value::Array(before), Value::Array(after)) => {
             let items = after.iter().map(|item| {
-                let mut known = before.iter().zip(written.iter());
-                let known = known.find(|(old, _)| old.get("name") == item.get("name"));
-                let (old, mut kept) = match known {
-                    Some((old, written)) if item.get("name").is_some() => (old, written.clone()),
+                let mut pairs = before.iter().zip(source.iter());
+                let matching = pairs.find(|(old, _)| old.get("name") == item.get("name"));
+                let (old, mut merged) = match matching {
+                    Some((old, source)) if item.get("name").is_some() => (old, source.clone()),
                     _ => return item.clone(),
                 };
-                merge(&mut kept, old, item);
-                kept
+                merge(&mut merged, old, item);
+                merged
             });
-            *written = items.collect();
+            *source = items.collect();
         }
-        (written, ..) => *written = after.clone(),
+        (source, ..) => *source = after.clone(),
     }
 }
 
@@ -92,25 +95,25 @@ fn edited_with(
     text: &str,
     spec: &Spec,
     edits: &[v1::SpecEdit],
-    read: impl Fn(&str) -> Result<Arc<LoadedSpec>, Findings>,
-    in_parts: bool,
+    parse: impl Fn(&str) -> Result<Arc<LoadedSpec>, Findings>,
+    use_excerpts: bool,
 ) -> Result<Option<String>, Failure> {
-    let mut wanted = spec.clone();
-    // Other notations end this at their first character, or at a word without quotes.
+    let mut desired = spec.clone();
+    // For YAML this fails early, at the first character or the first unquoted word.
     let json = serde_json::from_str(text).ok();
     let mut patched = Text::from(text.to_owned());
     patched.is_json = json.is_some();
-    // Files come after the rest: see `files`.
+    // File edits are applied afterwards; see `files`.
     for edit in edits.iter().filter(|edit| edit.file.is_empty()) {
         let root = Route::default();
         if !edit.load_balancer.is_empty() {
             let change = Change::read(edit, &edit.load_balancer)?;
-            let list = &mut wanted.load_balancers;
-            let lines = |places| lines_of_items(&patched.text, LoadBalancer::LIST, places);
-            match Part::of(&patched.text, list, change.name, lines).filter(|_| in_parts) {
-                Some(mut part) => {
-                    change.make(list, &root, &mut part.text)?;
-                    patched.text = part.whole();
+            let list = &mut desired.load_balancers;
+            let lines = |indices| lines_of_items(&patched.text, LoadBalancer::LIST, indices);
+            match Part::of(&patched.text, list, change.name, lines).filter(|_| use_excerpts) {
+                Some(mut excerpt) => {
+                    change.make(list, &root, &mut excerpt.text)?;
+                    patched.text = excerpt.whole();
                 }
                 None => change.make(list, &root, &mut patched)?,
             }
@@ -118,41 +121,41 @@ fn edited_with(
         }
         if edit.server.is_empty() {
             let change = Change::read(edit, &edit.backend)?;
-            change.make(&mut wanted.backends, &root, &mut patched)?;
+            change.make(&mut desired.backends, &root, &mut patched)?;
             continue;
         }
         let change = Change::read(edit, &edit.server)?;
-        let at = place(&wanted.backends, &edit.backend)?;
-        let Some(backend) = wanted.backends.get_mut(at) else {
+        let index = place(&desired.backends, &edit.backend)?;
+        let Some(backend) = desired.backends.get_mut(index) else {
             continue;
         };
-        let lines = |servers| lines_of_servers(&patched.text, at, servers);
-        match Part::of(&patched.text, &backend.servers, &edit.server, lines).filter(|_| in_parts) {
-            Some(mut part) => {
-                change.make(&mut backend.servers, &root, &mut part.text)?;
-                patched.text = part.whole();
+        let lines = |servers| lines_of_servers(&patched.text, index, servers);
+        match Part::of(&patched.text, &backend.servers, &edit.server, lines).filter(|_| use_excerpts) {
+            Some(mut excerpt) => {
+                change.make(&mut backend.servers, &root, &mut excerpt.text)?;
+                patched.text = excerpt.whole();
             }
             None => {
-                let parent = root.with_keys([key(Backend::LIST), Component::Index(at)]);
+                let parent = root.with_keys([key(Backend::LIST), Component::Index(index)]);
                 change.make(&mut backend.servers, &parent, &mut patched)?;
             }
         }
     }
-    if wanted == *spec {
+    if desired == *spec {
         return Ok(None);
     }
-    let json = json.and_then(|root| edited_json(text, root, spec, &wanted));
+    let json = json.and_then(|root| edited_json(text, root, spec, &desired));
     let patched = json.map_or(patched, Text::from);
-    let loaded = read(&patched.text).map_err(Failure::InvalidSpec)?;
-    match loaded.spec == wanted {
+    let loaded = parse(&patched.text).map_err(Failure::InvalidSpec)?;
+    match loaded.spec == desired {
         true => Ok(Some(patched.text)),
         false => Err(too_special("the edited text would have a different meaning")),
     }
 }
 
-/// Two neighbours out of a long list, as a text of their own.
+/// Two adjacent items of a long list, extracted as a small YAML document.
 struct Part {
-    /// The list's key, and the end of its line.
+    /// The list's key and a newline, which are prepended to the items.
     head: String,
     before: String,
     text: Text,
@@ -160,28 +163,29 @@ struct Part {
 }
 
 impl Part {
-    /// Those of `list` around `name`, or the last ones where it is not there; `lines` says which lines of `text` items have.
+    /// Extracts the item `name` and a neighbour, or the last two items if `name` is absent. `lines` maps item indices
+    /// to line numbers.
     fn of<T: Listed>(
         text: &str,
         list: &[T],
         name: &str,
         lines: impl Fn(Range<usize>) -> Option<Range<usize>>,
     ) -> Option<Self> {
-        let place = list.iter().position(|item| item.name() == name);
-        let last = place.map_or(list.len(), |at| usize::max(at + 1, 2));
+        let position = list.iter().position(|item| item.name() == name);
+        let last = position.map_or(list.len(), |index| usize::max(index + 1, 2));
         let first = last.checked_sub(2).filter(|_| last <= list.len())?;
         let lines = lines(first..last)?;
         let head = format!("{}:\n", T::LIST);
-        let mut ends = text.match_indices('\n').map(|(at, _)| at + 1);
-        let begin = match lines.start.checked_sub(1) {
+        let mut ends = text.match_indices('\n').map(|(offset, _)| offset + 1);
+        let start = match lines.start.checked_sub(1) {
             Some(before) => ends.nth(before)?,
             None => 0,
         };
         let end = ends.nth(lines.len() - 1)?;
         Some(Self {
-            before: text.get(..begin)?.to_owned(),
+            before: text.get(..start)?.to_owned(),
             text: Text {
-                text: format!("{head}{}", text.get(begin..end)?),
+                text: format!("{head}{}", text.get(start..end)?),
                 left_out: first,
                 is_json: false,
             },
@@ -190,7 +194,7 @@ impl Part {
         })
     }
 
-    /// The text that it was taken from, as it is now.
+    /// Returns the full text with the edited excerpt in place.
     fn whole(self) -> String {
         let lines = self.text.text.strip_prefix(self.head.as_str());
         let lines = lines.unwrap_or(&self.text.text).trim_end_matches('\n');
@@ -198,13 +202,13 @@ impl Part {
     }
 }
 
-/// Something that a list of the spec has by its name.
+/// An item that is identified by name in a list of the spec.
 trait Listed: Serialize + DeserializeOwned + PartialEq {
-    /// The list's key.
+    /// The list's key in the spec.
     const LIST: &'static str;
-    /// The field of an edit that names one.
+    /// The field of `SpecEdit` that names the item.
     const FIELD: &'static str;
-    /// The command that changes one that is there.
+    /// The command that changes an existing item.
     const SET: &'static str;
 
     fn name(&self) -> &str;
@@ -240,23 +244,23 @@ impl Listed for Arc<Server> {
     }
 }
 
-/// Where the item `name` is in `list`.
+/// Returns the index of the item `name`, or an error that suggests the most similar name.
 fn place<T: Listed>(list: &[T], name: &str) -> Result<usize, Failure> {
-    let found = list.iter().position(|item| item.name() == name);
-    found.ok_or_else(|| {
-        let near = list.iter().max_by(|a, b| {
-            let likeness = |item: &T| strsim::jaro_winkler(item.name(), name);
-            likeness(a).total_cmp(&likeness(b))
+    let index = list.iter().position(|item| item.name() == name);
+    index.ok_or_else(|| {
+        let closest = list.iter().max_by(|a, b| {
+            let similarity = |item: &T| strsim::jaro_winkler(item.name(), name);
+            similarity(a).total_cmp(&similarity(b))
         });
-        let near = near.map_or_else(
+        let hint = closest.map_or_else(
             || format!("the spec's `{}` list is empty", T::LIST),
-            |near| format!("did you mean {:?}?", near.name()),
+            |item| format!("did you mean {:?}?", item.name()),
         );
-        Failure::invalid(T::FIELD, format!("{name:?} does not exist; {near}"))
+        Failure::invalid(T::FIELD, format!("{name:?} does not exist; {hint}"))
     })
 }
 
-/// One edit, read.
+/// A parsed edit of one list item.
 struct Change<'a> {
     action: Action,
     name: &'a str,
@@ -284,7 +288,7 @@ impl<'a> Change<'a> {
         }
     }
 
-    /// `item` with these fields in place of its own.
+    /// Returns `item` with the edit's fields merged in. A null value removes its field.
     fn changed<T: Listed>(&self, item: &T) -> Result<T, Failure> {
         let mut merged = written(item);
         for (key, value) in &self.fields {
@@ -296,20 +300,20 @@ impl<'a> Change<'a> {
         typed(merged)
     }
 
-    /// Makes it in `list`, and in the `text` of the mapping at `parent`, which has the list.
+    /// Applies the edit to `list` and to `text`, in which the list belongs to the mapping at `parent`.
     fn make<T: Listed>(
         self,
         list: &mut Vec<T>,
         parent: &Route<'_>,
         text: &mut Text,
     ) -> Result<(), Failure> {
-        let found = list.iter().position(|item| item.name() == self.name);
-        let existing = found.and_then(|at| Some((at, list.get(at)?)));
+        let position = list.iter().position(|item| item.name() == self.name);
+        let existing = position.and_then(|index| Some((index, list.get(index)?)));
         match (self.action, existing) {
             (Action::Remove, None) | (Action::Unspecified, _) => Ok(()),
-            (Action::Remove, Some((at, _))) => {
-                list.remove(at);
-                text.remove(parent, T::LIST, at, list.is_empty())
+            (Action::Remove, Some((index, _))) => {
+                list.remove(index);
+                text.remove(parent, T::LIST, index, list.is_empty())
             }
             (Action::Add | Action::Put, None) => {
                 let mut item = Fields::from_iter([("name".to_owned(), self.name.into())]);
@@ -320,24 +324,24 @@ impl<'a> Change<'a> {
             (Action::Add, Some((_, item))) => match self.changed(item)? {
                 same if same == *item => Ok(()),
                 other => {
-                    let (name, set) = (self.name, T::SET);
+                    let (name, command) = (self.name, T::SET);
                     let differences = differences(item, &other);
                     let problem = format!(
-                        "{name} already exists with different values: {differences}; use `{set}` to change them"
+                        "{name} already exists with different values: {differences}; use `{command}` to change them"
                     );
                     Err(Failure::invalid(T::FIELD, problem))
                 }
             },
             (Action::Set, None) => place(list, self.name).map(drop),
-            (Action::Set | Action::Put, Some((at, item))) => {
+            (Action::Set | Action::Put, Some((index, item))) => {
                 let changed = self.changed(item)?;
                 if *item == changed {
                     return Ok(());
                 }
-                if let Some(item) = list.get_mut(at) {
+                if let Some(item) = list.get_mut(index) {
                     *item = changed;
                 }
-                let item = parent.with_keys([key(T::LIST), Component::Index(at - text.left_out)]);
+                let item = parent.with_keys([key(T::LIST), Component::Index(index - text.left_out)]);
                 let mut fields = self.fields.iter();
                 fields.try_for_each(|(key, value)| text.set(&item, key, value))
             }
@@ -345,21 +349,21 @@ impl<'a> Change<'a> {
     }
 }
 
-/// The fields that `there` has otherwise than `asked`, in words.
-fn differences<T: Listed>(there: &T, asked: &T) -> String {
-    let (there, asked) = (written(there), written(asked));
-    let new = asked.keys().filter(|key| !there.contains_key(*key));
-    let keys = there.keys().chain(new);
-    let keys = keys.filter(|key| there.get(*key) != asked.get(*key));
+/// Describes the fields in which `existing` differs from `requested`.
+fn differences<T: Listed>(existing: &T, requested: &T) -> String {
+    let (existing, requested) = (written(existing), written(requested));
+    let new = requested.keys().filter(|key| !existing.contains_key(*key));
+    let keys = existing.keys().chain(new);
+    let keys = keys.filter(|key| existing.get(*key) != requested.get(*key));
     let value = |fields: &Fields, key: &str| fields.get(key).map_or("absent".to_owned(), flow);
-    let words = keys.map(|key| {
-        let (there, asked) = (value(&there, key), value(&asked, key));
-        format!("`{key}` is {there}, not {asked}")
+    let descriptions = keys.map(|key| {
+        let (existing, requested) = (value(&existing, key), value(&requested, key));
+        format!("`{key}` is {existing}, not {requested}")
     });
-    words.collect::<Vec<_>>().join(", ")
+    descriptions.collect::<Vec<_>>().join(", ")
 }
 
-/// The fields of `item` that the spec has to name.
+/// Serialises `item` to the fields that a spec would contain.
 fn written<T: Listed>(item: &T) -> Fields {
     match serde_json::to_value(item) {
         Ok(Value::Object(fields)) => fields,
@@ -367,27 +371,27 @@ fn written<T: Listed>(item: &T) -> Fields {
     }
 }
 
-/// What `fields` say, as the spec has it.
+/// Deserialises an item from `fields`.
 fn typed<T: Listed>(fields: Fields) -> Result<T, Failure> {
-    let read = serde_json::from_value(Value::Object(fields));
-    read.map_err(|error| Failure::invalid("fields", error.to_string()))
+    let parse = serde_json::from_value(Value::Object(fields));
+    parse.map_err(|error| Failure::invalid("fields", error.to_string()))
 }
 
 fn key(name: &'static str) -> Component<'static> {
     Component::Key(name.into())
 }
 
-fn too_special(why: &str) -> Failure {
+fn too_special(reason: &str) -> Failure {
     let problem = format!(
-        "the spec's text cannot be edited in place ({why}); edit the output of `hafleet spec get` \
+        "the spec's text cannot be edited in place ({reason}); edit the output of `hafleet spec get` \
          and run `hafleet apply`"
     );
     Failure::invalid("edits", problem)
 }
 
-/// What the history says of `edits` if nobody says more.
+/// Summarises `edits`. The summary is the default comment of their revision.
 pub(crate) fn describe_edits(edits: &[v1::SpecEdit]) -> String {
-    let words = edits.iter().map(|edit| {
+    let descriptions = edits.iter().map(|edit| {
         let action = match edit.action() {
             Action::Add => "add",
             Action::Set => "set",
@@ -402,7 +406,7 @@ pub(crate) fn describe_edits(edits: &[v1::SpecEdit]) -> String {
             (balancer, _) => format!("{action} load balancer {balancer}"),
         }
     });
-    abridged(words, 3)
+    abridged(descriptions, 3)
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Patches to the text of a spec, or of a part of it, which keep what people wrote around the place.
+//! Patches the YAML text of a spec, or an excerpt of it, preserving the surrounding comments and formatting.
 
 use hafleet_api::Failure;
 use hafleet_model::spec::{self, LoadBalancer};
@@ -8,18 +8,18 @@ use yamlpath::{Component, Document, Route};
 
 use super::{Fields, Listed as _, too_special};
 
-/// The most values of a part that stands on one line.
+/// The maximum number of YAML values in a single-line flow collection.
 const MAX_VALUES: usize = 100_000;
 
-/// The most lines of a text of which a part can be changed: what reads its notation counts them in 15 bits.
+/// The maximum number of lines in a text that can be patched. The YAML parser stores line numbers in 15 bits.
 const MAX_LINES: usize = 32_767;
 
-/// The text of a spec, or of a part of its servers.
+/// The text of a spec, or an excerpt of one of its lists.
 pub(super) struct Text {
     pub(super) text: String,
-    /// How many servers stand before those in it.
+    /// The number of list items that precede the excerpt.
     pub(super) left_out: usize,
-    /// It is written anew as a whole, and not in parts.
+    /// Whether the text is JSON. JSON is serialised again as a whole, so patches are no-ops.
     pub(super) is_json: bool,
 }
 
@@ -35,8 +35,8 @@ impl From<String> for Text {
 
 impl Text {
     fn document(&self) -> Result<Document, Failure> {
-        let read = Document::new(self.text.as_str());
-        read.map_err(|error| match self.text.lines().count() {
+        let parsed_document = Document::new(self.text.as_str());
+        parsed_document.map_err(|error| match self.text.lines().count() {
             lines if lines > MAX_LINES => Failure::invalid(
                 "edits",
                 format!(
@@ -57,22 +57,23 @@ impl Text {
         Ok(())
     }
 
-    /// Adds `item` to the list `name` of `parent`, which has `before` items, in the style of the last.
+    /// Appends `item` to the list `name` of `parent`, in the style of the last item. `item_count` is the list's
+    /// previous length.
     pub(super) fn append(
         &mut self,
         parent: &Route<'_>,
         name: &'static str,
         item: &Value,
-        before: usize,
+        item_count: usize,
     ) -> Result<(), Failure> {
         if self.is_json {
             return Ok(());
         }
         let list = parent.with_key(name);
         let document = self.document()?;
-        let is_top = parent.is_empty() && !self.text.trim_start().starts_with('{');
-        if let (false, true, Value::Object(fields)) = (document.query_exists(&list), is_top, item) {
-            // A list of the whole spec's, each item with lines of its own.
+        let is_top_level = parent.is_empty() && !self.text.trim_start().starts_with('{');
+        if let (false, true, Value::Object(fields)) = (document.query_exists(&list), is_top_level, item) {
+            // Create a top-level list in block style.
             let fields = on_lines(fields, 4);
             let before = self.text.trim_end();
             self.text = format!("{before}\n{name}:\n  - {fields}\n");
@@ -81,7 +82,7 @@ impl Text {
         if !document.query_exists(&list) {
             return self.set(parent, name, &Value::Array(vec![item.clone()]));
         }
-        let Some(last) = (before - self.left_out).checked_sub(1) else {
+        let Some(last) = (item_count - self.left_out).checked_sub(1) else {
             let value = yaml(&Value::Array(vec![item.clone()]))?;
             return self.patch(list, Op::Replace(value));
         };
@@ -89,34 +90,34 @@ impl Text {
             self.text = text;
             return Ok(());
         }
-        let Some((begin, end)) = on_one_line(&document, &list) else {
+        let Some((start, end)) = on_one_line(&document, &list) else {
             return Err(too_special("a flow-style list spans several lines"));
         };
-        self.change_brackets((begin, end), |items| items.push(item.clone()))
+        self.change_brackets((start, end), |items| items.push(item.clone()))
     }
 
-    /// Changes a list that stands in brackets on one line, at those places.
+    /// Applies `change` to the single-line flow-style list in the given byte range.
     fn change_brackets(
         &mut self,
-        (begin, end): (usize, usize),
+        (start, end): (usize, usize),
         change: impl FnOnce(&mut Vec<Value>),
     ) -> Result<(), Failure> {
-        let brackets = self.text.get(begin..end).unwrap_or_default();
+        let brackets = self.text.get(start..end).unwrap_or_default();
         let Value::Array(mut items) = parsed(brackets)? else {
             return Err(too_special("expected a list"));
         };
         change(&mut items);
         self.text
-            .replace_range(begin..end, &flow(&Value::Array(items)));
+            .replace_range(start..end, &flow(&Value::Array(items)));
         Ok(())
     }
 
-    /// Removes item `at` from the list `name` of `parent`; `is_last` says whether none is left.
+    /// Removes the item at `index` from the list `name` of `parent`. `is_last` means that the list becomes empty.
     pub(super) fn remove(
         &mut self,
         parent: &Route<'_>,
         name: &'static str,
-        at: usize,
+        index: usize,
         is_last: bool,
     ) -> Result<(), Failure> {
         if self.is_json {
@@ -126,17 +127,17 @@ impl Text {
         if is_last && name == LoadBalancer::LIST {
             return self.patch(list, Op::Remove);
         }
-        if let Some((begin, end)) = on_one_line(&self.document()?, &list) {
-            let at = at - self.left_out;
-            return self.change_brackets((begin, end), |items| drop(items.remove(at)));
+        if let Some((start, end)) = on_one_line(&self.document()?, &list) {
+            let index = index - self.left_out;
+            return self.change_brackets((start, end), |items| drop(items.remove(index)));
         }
         if is_last {
             return self.patch(list, Op::Replace(yaml(&Value::Array(Vec::new()))?));
         }
-        self.patch(list.with_key(at - self.left_out), Op::Remove)
+        self.patch(list.with_key(index - self.left_out), Op::Remove)
     }
 
-    /// Has `name` of the mapping at `item` be `value`, or absent if that is null.
+    /// Sets the key `name` of the mapping at `item` to `value`, or removes the key if `value` is null.
     pub(super) fn set(
         &mut self,
         item: &Route<'_>,
@@ -147,8 +148,8 @@ impl Text {
             return Ok(());
         }
         let document = self.document()?;
-        if let Some((begin, end)) = on_one_line(&document, item) {
-            let braces = self.text.get(begin..end).unwrap_or_default();
+        if let Some((start, end)) = on_one_line(&document, item) {
+            let braces = self.text.get(start..end).unwrap_or_default();
             let Value::Object(mut fields) = parsed(braces)? else {
                 return Err(too_special("expected a mapping"));
             };
@@ -157,38 +158,38 @@ impl Text {
                 false => fields.insert(name.to_owned(), value.clone()),
             };
             self.text
-                .replace_range(begin..end, &flow(&Value::Object(fields)));
+                .replace_range(start..end, &flow(&Value::Object(fields)));
             return Ok(());
         }
         let route = item.with_keys([Component::Key(name.to_owned().into())]);
-        let is_there = document.query_exists(&route);
-        match (is_there, value.is_null()) {
+        let exists = document.query_exists(&route);
+        match (exists, value.is_null()) {
             (false, true) => Ok(()),
             (true, true) => self.patch(route, Op::Remove),
             (true, false) if !value.is_object() && !value.is_array() => {
                 self.patch(route, Op::Replace(yaml(value)?))
             }
             (true, false) => {
-                // Behind its key, on one line, also where it had lines of its own.
+                // Write the value in flow style after its key, even if it was in block style.
                 let feature = document.query_exact(&route).ok().flatten();
                 let feature = feature.ok_or_else(|| too_special("a key has no value"))?;
-                let (begin, end) = feature.location.byte_span;
-                let before = self.text.get(..begin).unwrap_or_default();
-                let begin = before.trim_end().len();
+                let (start, end) = feature.location.byte_span;
+                let before = self.text.get(..start).unwrap_or_default();
+                let start = before.trim_end().len();
                 let value = format!(" {}", flow(value));
-                self.text.replace_range(begin..end, &value);
+                self.text.replace_range(start..end, &value);
                 Ok(())
             }
             (false, false) => {
-                // On a line after the last one of the mapping.
+                // Add the key on a new line at the end of the mapping.
                 let feature = document.query_exact(item).ok().flatten();
                 let feature = feature.ok_or_else(|| too_special("a mapping is empty"))?;
-                let (begin, end) = feature.location.byte_span;
+                let (start, end) = feature.location.byte_span;
                 let source = document.source();
-                let before = source.get(..begin).unwrap_or_default();
-                let lead = before.rsplit('\n').next().unwrap_or_default();
+                let before = source.get(..start).unwrap_or_default();
+                let prefix = before.rsplit('\n').next().unwrap_or_default();
                 let end = end_of_line(source, end);
-                let indent = " ".repeat(lead.chars().count());
+                let indent = " ".repeat(prefix.chars().count());
                 let line = format!("\n{indent}{name}: {}", flow(value));
                 self.text.insert_str(end, &line);
                 Ok(())
@@ -197,7 +198,7 @@ impl Text {
     }
 }
 
-/// Where the value at `route` is, if it stands in braces or brackets on one line.
+/// Returns the byte range of the value at `route` if it is a single-line flow collection.
 fn on_one_line(document: &Document, route: &Route<'_>) -> Option<(usize, usize)> {
     let feature = document.query_exact(route).ok()??;
     let text = document.extract(&feature);
@@ -205,41 +206,42 @@ fn on_one_line(document: &Document, route: &Route<'_>) -> Option<(usize, usize)>
     (is_flow && !text.contains('\n')).then_some(feature.location.byte_span)
 }
 
-/// The text with `item` after the one at `route` and written as that is, if each item of the list begins a line.
+/// Returns the text with `item` inserted after the item at `route`, in the same style. Returns `None` unless the list
+/// is in block style.
 fn after(document: &Document, route: &Route<'_>, item: &Value) -> Option<String> {
     let feature = document.query_exact(route).ok()??;
-    let (begin, end) = feature.location.byte_span;
+    let (start, end) = feature.location.byte_span;
     let source = document.source();
-    let lead = source.get(..begin)?.rsplit('\n').next()?;
-    if lead.trim() != "-" {
+    let prefix = source.get(..start)?.rsplit('\n').next()?;
+    if prefix.trim() != "-" {
         return None;
     }
     let (before, after) = source.split_at(end_of_line(source, end));
-    let written = match (on_one_line(document, route), item) {
-        (None, Value::Object(fields)) => on_lines(fields, lead.chars().count()),
+    let formatted = match (on_one_line(document, route), item) {
+        (None, Value::Object(fields)) => on_lines(fields, prefix.chars().count()),
         _ => flow(item),
     };
-    Some(format!("{before}\n{lead}{written}{after}"))
+    Some(format!("{before}\n{prefix}{formatted}{after}"))
 }
 
-/// Where the line ends on which the last word before `end` stands.
+/// Returns the end of the line that contains the last non-whitespace character before `end`.
 fn end_of_line(source: &str, end: usize) -> usize {
     let end = source.get(..end).unwrap_or_default().trim_end().len();
     let rest = source.get(end..).unwrap_or_default();
-    rest.find('\n').map_or(source.len(), |at| end + at)
+    rest.find('\n').map_or(source.len(), |offset| end + offset)
 }
 
-/// Each of `fields` on a line of its own, all but the first behind `indent` blanks.
+/// Formats `fields` in block style, indenting all lines but the first by `indent` spaces.
 fn on_lines(fields: &Fields, indent: usize) -> String {
     let fields = fields.iter();
     let fields = fields.map(|(key, value)| format!("{key}: {}", flow(value)));
-    let between = format!("\n{}", " ".repeat(indent));
-    fields.collect::<Vec<_>>().join(&between)
+    let separator = format!("\n{}", " ".repeat(indent));
+    fields.collect::<Vec<_>>().join(&separator)
 }
 
-/// `value` on one line, as people write it: with quotes only where they are needed.
+/// Formats `value` in flow style on one line, quoting strings only where necessary.
 pub(super) fn flow(value: &Value) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "._/-".contains(c);
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "._/-".contains(c);
     match value {
         Value::Object(fields) => {
             let fields = fields.iter();
@@ -250,9 +252,9 @@ pub(super) fn flow(value: &Value) -> String {
             let items: Vec<_> = items.iter().map(flow).collect();
             format!("[{}]", items.join(", "))
         }
-        Value::String(text) if text.chars().all(plain) => {
-            let read = spec::read(text, 1);
-            match read.is_ok_and(|read| read == *value) {
+        Value::String(text) if text.chars().all(is_plain) => {
+            let parsed_value = spec::read(text, 1);
+            match parsed_value.is_ok_and(|parsed_value| parsed_value == *value) {
                 true => text.clone(),
                 false => value.to_string(),
             }
@@ -261,7 +263,7 @@ pub(super) fn flow(value: &Value) -> String {
     }
 }
 
-/// A part of the text, without what it means.
+/// Parses a YAML fragment without validating it as a spec.
 fn parsed(part: &str) -> Result<Value, Failure> {
     spec::read(part, MAX_VALUES).map_err(|error| too_special(&error.to_string()))
 }

@@ -1,4 +1,4 @@
-//! The inputs of the traffic analysis that come from other nodes, and the verdict that their reports add up to.
+//! Collects the inputs of the traffic analysis from other nodes, and combines their reports into a verdict.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,7 +20,7 @@ use super::start::obstacle;
 const BASELINE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Rollouts {
-    /// Returns what changes if `spec` replaces the fleet's spec.
+    /// Returns the proxies that are affected if `spec` replaces the fleet's spec.
     pub(crate) fn scope_of(&self, spec: &str) -> Scope {
         let specs = &self.fleet.specs;
         match (specs.newest(), specs.read_text(spec)) {
@@ -29,7 +29,8 @@ impl Rollouts {
         }
     }
 
-    /// Fetches the traffic baselines of `nodes`. A node that does not answer, or whose agent is older, has an empty one.
+    /// Fetches the traffic baselines of `nodes`. The baseline is empty for a node that is unreachable or runs an older
+    /// agent.
     pub(crate) async fn baselines(&self, nodes: &BTreeSet<NodeId>) -> BTreeMap<NodeId, Baseline> {
         let baselines = nodes.iter().map(|node| self.baseline(node));
         let baselines = join_all(baselines).await.into_iter();
@@ -44,13 +45,13 @@ impl Rollouts {
         if *node == self.fleet.node {
             return Some(self.statistics.baseline());
         }
-        let wanted = Wanted {
+        let request = Wanted {
             baseline: true,
             ..Wanted::default()
         };
         let part = Peer::to(&self.fleet.cluster, node)
             .ok()?
-            .part(&wanted, BASELINE_TIMEOUT);
+            .part(&request, BASELINE_TIMEOUT);
         let part = tokio::time::timeout(BASELINE_TIMEOUT, part)
             .await
             .ok()?
@@ -58,11 +59,11 @@ impl Rollouts {
         Some(occupy(|| Baseline::from_json(&part.message.baseline)))
     }
 
-    /// Returns the load balancers that can be canaries for `spec`, with the traffic that they have for it.
+    /// Returns the load balancers that can be canaries for `spec`, with how much of the change their traffic covers.
     pub(crate) async fn eligible(&self, spec: &str) -> Vec<Eligible> {
         let view = self.fleet.view();
-        let members = view.members.iter().filter(|one| obstacle(one).is_none());
-        let nodes = members.clone().map(|one| one.report.id.clone()).collect();
+        let members = view.members.iter().filter(|member| obstacle(member).is_none());
+        let nodes = members.clone().map(|member| member.report.id.clone()).collect();
         let baselines = self.baselines(&nodes).await;
         let coverage = self.scope_of(spec).coverage(&baselines);
         let drained = self.fleet.overrides.holding().nodes;
@@ -89,21 +90,21 @@ impl Rollouts {
         accepted: &BTreeSet<String>,
     ) -> Assessment {
         let view = self.fleet.view();
-        let analyses = |member: &&Member| {
+        let runs_analysis = |member: &&Member| {
             let report = &member.report;
             report.capabilities.contains(&Capability::TrafficAnalysis)
                 && !report.is_witness
                 && report.own_configuration.is_none()
         };
-        let reports = view.live().filter(analyses).map(|member| &member.report);
+        let reports = view.live().filter(runs_analysis).map(|member| &member.report);
         let reports: Vec<_> = reports
-            .map(|one| (&one.id, one.analysis.as_ref()))
+            .map(|report| (&report.id, report.analysis.as_ref()))
             .collect();
         combine(revision, &reports, accepted)
     }
 }
 
-/// Returns what the change from `before` to `after` affects.
+/// Returns the proxies that the change from `before` to `after` affects.
 pub fn scope(before: &LoadedSpec, after: &LoadedSpec) -> Scope {
     occupy(|| Scope::between(&elb::expanded(&before.spec), &elb::expanded(&after.spec)))
 }

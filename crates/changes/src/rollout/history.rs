@@ -1,4 +1,4 @@
-//! Specs that some nodes ran before the others and that were taken back, as the history of the overrides has them.
+//! Lists rolled-back candidates from the history of the overrides.
 
 use hafleet_cluster::StoreError;
 use hafleet_model::rollout::TakenBack;
@@ -6,14 +6,14 @@ use hafleet_model::{DocumentKind, Overrides};
 
 use super::Rollouts;
 
-/// How many revisions of the overrides are read for that.
+/// The maximum number of overrides revisions that are searched.
 const LOOKED_AT: usize = 200;
 
 impl Rollouts {
-    /// At most so many, newest first.
+    /// Returns up to `limit` rolled-back candidates, newest first.
     pub(crate) fn rolled_back(&self, limit: usize) -> Result<Vec<TakenBack>, StoreError> {
         let kind = DocumentKind::Overrides;
-        let mut found: Vec<TakenBack> = Vec::new();
+        let mut rollbacks: Vec<TakenBack> = Vec::new();
         for header in self
             .fleet
             .cluster
@@ -21,15 +21,15 @@ impl Rollouts {
             .into_iter()
             .take(LOOKED_AT)
         {
-            if found.len() >= limit {
+            if rollbacks.len() >= limit {
                 break;
             }
             let document = self.fleet.cluster.revision(kind, header.stamp.revision)?;
             let overrides = document.and_then(|document| Overrides::parse(document.body()).ok());
-            // Later revisions name it, too, until there is another one.
-            let tried = overrides.and_then(|overrides| overrides.tried);
-            found.extend(tried.filter(|tried| found.last() != Some(tried)));
+            // Each revision repeats the latest rollback, so skip duplicates.
+            let rollback = overrides.and_then(|overrides| overrides.tried);
+            rollbacks.extend(rollback.filter(|rollback| rollbacks.last() != Some(rollback)));
         }
-        Ok(found)
+        Ok(rollbacks)
     }
 }

@@ -1,4 +1,5 @@
-//! Rollouts: [`start`] begins a canary, [`waves`] advances, pauses and aborts it, and the leader's [`controller`] decides when.
+//! Canary rollouts. [`start`] starts a canary, [`waves`] advances, pauses and aborts it, and the leader's
+//! [`controller`] decides when.
 
 pub(crate) mod analysis;
 pub mod controller;
@@ -32,7 +33,7 @@ pub trait NodeStatistics: Send + Sync {
     async fn query(
         &self,
         node: &NodeId,
-        wanted: &Wanted,
+        request: &Wanted,
         timeout: Duration,
     ) -> Result<Part, NoPart>;
 
@@ -46,7 +47,7 @@ pub trait CriticalProblems: Send + Sync {
     fn critical(&self) -> BTreeSet<String>;
 }
 
-/// The transitions of rollouts, shared by RPC handlers and the leader's controller.
+/// The state transitions of rollouts, shared by the RPC handlers and the leader's controller.
 #[derive(Clone)]
 pub struct Rollouts {
     pub(crate) fleet: Fleet,
@@ -57,6 +58,6 @@ pub struct Rollouts {
     pub(crate) problems: Arc<dyn CriticalProblems>,
     /// The wave that this node analyses as the leader.
     pub(crate) status: watch::Sender<Option<RolloutStatus>>,
-    /// The number of rollouts that have ended while this node led.
+    /// The outcomes of the rollouts that ended while this node was the leader.
     pub outcomes: Outcomes,
 }

@@ -1,4 +1,4 @@
-//! How rollouts have ended while this node led, for metrics.
+//! Counts the outcomes of rollouts that ended while this node was the leader, for metrics.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,18 +7,18 @@ use hafleet_model::rollout::Rollout;
 use hafleet_model::{Digest, Overrides};
 use parking_lot::Mutex;
 
-/// Counts, shared between the leader's watch over rollouts and those who show them.
+/// Counters by outcome, shared between the rollout controller and the metrics exporters.
 #[derive(Debug, Clone, Default)]
 pub struct Outcomes(Arc<Mutex<BTreeMap<&'static str, u64>>>);
 
 impl Outcomes {
-    /// Each outcome, and how often there was one.
+    /// The outcomes, as metric label values.
     const ALL: [&str; 3] = ["promoted", "taken_back", "given_up"];
 
-    /// Counts the end of `rollout`. `spec` and `overrides` are the fleet's afterwards.
+    /// Records the outcome of `rollout`, given the fleet's `spec` and `overrides` after it ended.
     pub(crate) fn ended(&self, rollout: &Rollout, spec: Option<Digest>, overrides: &Overrides) {
-        let last = overrides.tried.as_ref();
-        let does_harm = last.is_some_and(|last| last.spec == rollout.given && last.does_harm);
+        let last_rollback = overrides.tried.as_ref();
+        let has_failed = last_rollback.is_some_and(|last_rollback| last_rollback.spec == rollout.given && last_rollback.does_harm);
         let promoted = overrides
             .promotion
             .as_ref()
@@ -27,13 +27,13 @@ impl Outcomes {
             || promoted.is_some_and(|revision| rollout.promoted() == Some(revision));
         let outcome = match () {
             () if is_promoted => "promoted",
-            () if does_harm => "taken_back",
+            () if has_failed => "taken_back",
             () => "given_up",
         };
         *self.0.lock().entry(outcome).or_default() += 1;
     }
 
-    /// How often there was each.
+    /// Returns the count of each outcome.
     pub fn counted(&self) -> [(&'static str, u64); 3] {
         let counts = self.0.lock();
         Self::ALL.map(|outcome| (outcome, counts.get(outcome).copied().unwrap_or_default()))

@@ -19,10 +19,10 @@ use super::Rollouts;
 use crate::commit::endpoints::keep_serving;
 use crate::rollout_store::{ended, expect_spec};
 
-/// How long sources get to answer before a spec that names them is tried.
+/// The time that a candidate's new discovery sources have to respond before its canary starts.
 const HEARING: Duration = Duration::from_secs(10);
 
-/// What begins: who runs it, and how it goes on.
+/// The parameters of a rollout that is about to start. A manual canary has no plan.
 pub(crate) struct NewRollout {
     pub(crate) nodes: BTreeSet<NodeId>,
     pub(crate) plan: Option<Plan>,
@@ -30,51 +30,53 @@ pub(crate) struct NewRollout {
 }
 
 impl Rollouts {
-    /// Has the nodes of `trial` run `spec` beside the fleet's, which is the `expected` one if any is. Returns what was written, and what is
-    /// to be known of it.
+    /// Starts a canary that runs `spec` on the nodes of `new_rollout`. The fleet's spec must have the revision
+    /// `expected`, if given.
+    ///
+    /// Returns the rollout, the write of the overrides, and warnings for the caller.
     pub(crate) async fn begin(
         &self,
         spec: &str,
         origin: SpecOrigin,
         expected: Option<Revision>,
-        trial: NewRollout,
+        new_rollout: NewRollout,
     ) -> Result<(Arc<Rollout>, Option<hafleet_cluster::Written>, Vec<Finding>), Failure> {
         let base = self.fleet.specs.document().ok_or(Failure::NoSpec)?;
         let expected = expected.unwrap_or_else(|| base.revision());
         expect_spec(expected, &base)?;
 
         if base.body() == spec {
-            let words = format!("identical to the fleet's current spec, revision {expected}");
-            return Err(Failure::invalid("spec", words));
+            let problem = format!("identical to the fleet's current spec, revision {expected}");
+            return Err(Failure::invalid("spec", problem));
         }
         let validated = self
             .validator
             .validate(spec, origin, Stopwatch::default())
             .await?;
         let (files, mut warnings) = (validated.files, validated.warnings);
-        if let Ok(tried) = self.fleet.specs.read_text(spec) {
-            let accepted = trial.plan.as_ref().map(|plan| plan.accept.clone());
+        if let Ok(candidate) = self.fleet.specs.read_text(spec) {
+            let accepted = new_rollout.plan.as_ref().map(|plan| plan.accept.clone());
             warnings.extend(
                 self.validator
-                    .caveats(&tried.spec, &accepted.unwrap_or_default()),
+                    .caveats(&candidate.spec, &accepted.unwrap_or_default()),
             );
         }
         let change = occupy(|| Change::between(base.body(), spec));
         if change.size() > Change::MAX_BYTES {
-            let (bytes, most) = (change.size(), Change::MAX_BYTES);
-            let words = format!(
-                "{bytes} bytes differ from the fleet's spec, but a canary allows at most {most}; \
+            let (bytes, max_bytes) = (change.size(), Change::MAX_BYTES);
+            let problem = format!(
+                "{bytes} bytes differ from the fleet's spec, but a canary allows at most {max_bytes}; \
                  split the change into smaller parts"
             );
-            return Err(Failure::invalid("spec", words));
+            return Err(Failure::invalid("spec", problem));
         }
-        keep_serving(&self.fleet, spec, &trial.provenance.author).await;
+        keep_serving(&self.fleet, spec, &new_rollout.provenance.author).await;
         let before = self.fleet.rollout();
         let NewRollout {
             nodes,
             plan,
             provenance,
-        } = trial;
+        } = new_rollout;
         let mut rollout = Rollout {
             given: change.makes,
             changes: vec![change],
@@ -84,16 +86,16 @@ impl Rollouts {
         };
         rollout.renew(now_ms());
         let rollout = Arc::new(rollout);
-        let unasked = self.unasked(&base, spec);
-        if !unasked.is_empty() {
-            // No node runs it before its sources have answered.
+        let undiscovered = self.unasked(&base, spec);
+        if !undiscovered.is_empty() {
+            // Store the candidate without nodes first, so that its sources are polled before any node runs it.
             let nodes = BTreeSet::new();
-            let asking = Rollout::clone(&rollout);
-            let asking = Arc::new(Rollout { nodes, ..asking });
+            let unassigned = Rollout::clone(&rollout);
+            let unassigned = Arc::new(Rollout { nodes, ..unassigned });
             self.writer
-                .store_candidate(&asking, &files, expected)
+                .store_candidate(&unassigned, &files, expected)
                 .await?;
-            self.hear_of(&unasked).await;
+            self.hear_of(&undiscovered).await;
         }
         let written = self
             .writer
@@ -105,7 +107,7 @@ impl Rollouts {
         Ok((rollout, written, warnings))
     }
 
-    /// Returns the nodes in `names`, or else the one with the most traffic for the change to `spec`.
+    /// Returns the nodes in `names` or, if there are none, the node with the most traffic for the change to `spec`.
     pub(crate) async fn canaries(
         &self,
         names: &[String],
@@ -125,28 +127,28 @@ impl Rollouts {
             return named.collect();
         }
         let eligible = self.eligible(spec).await;
-        let chosen = eligible.iter().min_by_key(|one| (one.rank(), &one.node));
+        let chosen = eligible.iter().min_by_key(|candidate| (candidate.rank(), &candidate.node));
         let chosen = chosen.ok_or_else(|| {
             Failure::invalid("node_ids", "no live load balancer runs the fleet's spec")
         })?;
         Ok([chosen.node.clone()].into())
     }
 
-    /// The backends that get their servers from sources in `spec` alone, and have none yet.
+    /// Returns the backends that have sources in `spec` but not in `base`, and that have no endpoints yet.
     fn unasked(&self, base: &Document, spec: &str) -> Vec<String> {
         let specs = &self.fleet.specs;
         let (Ok(before), Ok(after)) = (specs.read(base), specs.read_text(spec)) else {
             return Vec::new();
         };
         let (before, after) = (elb::expanded(&before.spec), elb::expanded(&after.spec));
-        let is_asked = |name: &str| {
+        let is_polled = |name: &str| {
             let mut backends = before.backends.iter();
             backends.any(|backend| backend.name == name && !backend.sources.is_empty())
         };
-        let sourced = after.backends.iter();
-        let sourced = sourced.filter(|backend| !backend.sources.is_empty());
-        let names = sourced.map(|backend| &backend.name);
-        let names = names.filter(|name| !is_asked(name) && !self.has_found(name));
+        let with_sources = after.backends.iter();
+        let with_sources = with_sources.filter(|backend| !backend.sources.is_empty());
+        let names = with_sources.map(|backend| &backend.name);
+        let names = names.filter(|name| !is_polled(name) && !self.has_found(name));
         names.cloned().collect()
     }
 
@@ -155,17 +157,17 @@ impl Rollouts {
         !newest.found.endpoints.of(backend).is_empty()
     }
 
-    /// Waits until there are servers for all of `backends`, for a while.
+    /// Waits until all `backends` have endpoints, for at most [`DISCOVERY_TIMEOUT`].
     async fn hear_of(&self, backends: &[String]) {
         let mut endpoints = self.fleet.cluster.document(DocumentKind::Endpoints);
-        let found = async {
+        let discovered = async {
             while !backends.iter().all(|name| self.has_found(name)) {
                 if endpoints.changed().await.is_err() {
                     return;
                 }
             }
         };
-        if tokio::time::timeout(HEARING, found).await.is_err() {
+        if tokio::time::timeout(HEARING, discovered).await.is_err() {
             let backends = backends.join(", ");
             tracing::warn!(
                 backends,
@@ -175,20 +177,20 @@ impl Rollouts {
     }
 }
 
-/// Why `member` cannot run a candidate.
+/// Returns the reason why `member` cannot be a canary, if any.
 pub(crate) fn obstacle(member: &Member) -> Option<Failure> {
     let report = &member.report;
     let id = &report.id;
-    let wrong = |problem: String| Some(Failure::invalid("node_ids", problem));
+    let invalid = |problem: String| Some(Failure::invalid("node_ids", problem));
     match &report.own_configuration {
-        _ if report.is_witness => wrong(format!("{id} is a witness, which has no HAProxy")),
-        _ if !member.liveness.is_live() => wrong(format!("{id} is unreachable")),
+        _ if report.is_witness => invalid(format!("{id} is a witness, which has no HAProxy")),
+        _ if !member.liveness.is_live() => invalid(format!("{id} is unreachable")),
         _ if !report.knows_rollouts => Some(Failure::Outdated(id.to_string())),
-        Some(own) if report.tries.is_none() => Some(Failure::HasOwnConfiguration {
+        Some(local_config) if report.tries.is_none() => Some(Failure::HasOwnConfiguration {
             node: id.clone(),
             own: format!(
                 "it runs a local configuration, set by {}",
-                own.author
+                local_config.author
             ),
         }),
         _ => None,

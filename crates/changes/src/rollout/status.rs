@@ -1,4 +1,4 @@
-//! Rollouts as callers are told of them.
+//! Converts the state of rollouts to API messages.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use hafleet_model::rollout::{Rollout, TakenBack};
 use hafleet_model::{Digest, NodeId};
 use hafleet_rollout::{Assessment, Counts, Progress};
 
-/// `rollout` as callers are told of it, and how far each of its nodes is.
+/// Converts `rollout` to its API message, including the state of each canary.
 pub fn rollout_message(view: &View, rollout: &Rollout) -> v1::Rollout {
     let node = |id: &NodeId| {
         let (state, error) = progress(view.member(id), rollout);
@@ -46,12 +46,12 @@ fn progress(member: Option<&Member>, rollout: &Rollout) -> (v1::rollout_node::St
     let Some(member) = member.filter(|member| member.liveness.is_live()) else {
         return (State::Silent, String::new());
     };
-    let (own, tries) = (&member.report.own_configuration, member.report.tries);
-    let error = own.as_ref().and_then(|own| own.error.clone());
-    match (tries.filter(|tries| rollout.makes(tries.spec)), error) {
+    let (local_config, canary) = (&member.report.own_configuration, member.report.tries);
+    let error = local_config.as_ref().and_then(|local_config| local_config.error.clone());
+    match (canary.filter(|canary| rollout.makes(canary.spec)), error) {
         (Some(_), Some(error)) => (State::Refused, error),
-        (Some(tries), None) if tries.runs => (State::Running, String::new()),
-        (None, _) if own.is_some() && tries.is_none() => (State::Apart, String::new()),
+        (Some(canary), None) if canary.runs => (State::Running, String::new()),
+        (None, _) if local_config.is_some() && canary.is_none() => (State::Apart, String::new()),
         _ => (State::Waiting, String::new()),
     }
 }
@@ -84,27 +84,27 @@ pub(crate) fn analysis_message(assessment: Assessment) -> v1::TrafficAnalysis {
     }
 }
 
-pub(crate) fn taken_back_message(tried: TakenBack) -> v1::TakenBack {
+pub(crate) fn taken_back_message(rollback: TakenBack) -> v1::TakenBack {
     v1::TakenBack {
-        digest: tried.spec.to_string(),
-        node_ids: tried.nodes.iter().map(ToString::to_string).collect(),
-        at: Some(timestamp(tried.at_ms)),
-        reason: tried.reason,
-        harmful: tried.does_harm,
-        provenance: Some(tried.provenance.into()),
+        digest: rollback.spec.to_string(),
+        node_ids: rollback.nodes.iter().map(ToString::to_string).collect(),
+        at: Some(timestamp(rollback.at_ms)),
+        reason: rollback.reason,
+        harmful: rollback.does_harm,
+        provenance: Some(rollback.provenance.into()),
     }
 }
 
-/// How a trial goes.
+/// The progress of the wave that the leader is analysing.
 #[derive(Debug, Clone)]
 pub(crate) struct RolloutStatus {
-    /// The digest of what is tried.
+    /// The digest of the candidate.
     pub(crate) spec: Digest,
-    /// All nodes of the trial.
+    /// All canaries, even while the wave is suspended.
     pub(crate) nodes: BTreeSet<NodeId>,
     pub(crate) progress: Progress,
-    /// When the next wave follows at the earliest, in milliseconds since 1970, where that is known.
+    /// The earliest start of the next wave in Unix milliseconds, if known.
     pub(crate) next_ms: Option<i64>,
-    /// Why it does not follow yet; may be empty.
+    /// The reason why the next wave has not started. May be empty.
     pub(crate) waits: String,
 }

@@ -31,24 +31,24 @@ pub(crate) struct ApplyOptions {
     pub(crate) accept: BTreeSet<String>,
 }
 
-/// How far a promotion goes.
+/// The target of a promotion.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Advance {
     NextWave,
     AllNodes,
 }
 
-/// How an applied spec reaches the load balancers.
+/// The strategy by which an applied spec reaches the load balancers.
 pub(crate) enum Delivery {
     /// The caller commits the spec for all load balancers at once.
     Direct,
     /// The fleet has only one load balancer. The caller commits the spec, and the leader then analyses it under this plan.
     Guarded(Box<Plan>),
-    /// The spec is already the fleet's, so the caller aborts this rollout, which would replace it.
+    /// The spec is already the fleet's spec, so the caller aborts this rollout, which would replace it.
     Aborts(Arc<Rollout>),
-    /// The caller starts this rollout beside the current spec.
+    /// The caller starts this rollout, based on the current spec.
     Waves(Arc<Document>, Box<NewRollout>),
-    /// This rollout of the same spec is already in progress beside the current spec.
+    /// This rollout of the same spec is already in progress, based on the current spec.
     InProgress(Arc<Document>, Arc<Rollout>),
 }
 
@@ -65,12 +65,12 @@ impl Rollouts {
             return Ok(Delivery::Direct);
         };
         let digest = Digest::of(spec.as_bytes());
-        let under_way = self.in_waves(&current);
+        let in_progress = self.in_waves(&current);
         if current.body() == spec {
-            let canary = under_way.filter(|rollout| rollout.promoted().is_none());
+            let canary = in_progress.filter(|rollout| rollout.promoted().is_none());
             return Ok(canary.map_or(Delivery::Direct, Delivery::Aborts));
         }
-        match under_way {
+        match in_progress {
             Some(rollout) if rollout.given == digest && options.can_follow => {
                 return Ok(Delivery::InProgress(current, rollout));
             }
@@ -85,7 +85,7 @@ impl Rollouts {
         }
         let eligible = self.eligible(spec).await;
         if !options.replace {
-            // Another rollout may have begun while the baselines were fetched.
+            // Another rollout may have started while the baselines were fetched.
             self.expect_no_waves()?;
         }
         let Next::Wave(wave, nodes) = next(&plan.rules.waves, 0, &BTreeSet::new(), &eligible)
@@ -95,13 +95,13 @@ impl Rollouts {
         if !options.can_follow {
             return Err(Failure::CannotFollow);
         }
-        let tried = self.fleet.overrides.newest().value.tried.clone();
-        let unwanted = tried.filter(|tried| tried.does_harm || tried.is_aborted);
-        if let Some(tried) = unwanted.filter(|tried| tried.spec == digest && !options.again) {
-            return Err(Failure::TakenBack(tried.reason));
+        let rollback = self.fleet.overrides.newest().value.tried.clone();
+        let rejected = rollback.filter(|rollback| rollback.does_harm || rollback.is_aborted);
+        if let Some(rollback) = rejected.filter(|rollback| rollback.spec == digest && !options.again) {
+            return Err(Failure::TakenBack(rollback.reason));
         }
 
-        let trial = NewRollout {
+        let new_rollout = NewRollout {
             nodes,
             plan: Some(Plan { wave, ..plan }),
             provenance: Provenance {
@@ -111,20 +111,21 @@ impl Rollouts {
                 until_ms: None,
             },
         };
-        Ok(Delivery::Waves(current, trial.into()))
+        Ok(Delivery::Waves(current, new_rollout.into()))
     }
 
-    /// What goes out in waves beside `current`, or has become that and is watched.
+    /// Returns the automatic rollout that is based on `current`, or that was promoted to `current` and is in its last
+    /// wave.
     fn in_waves(&self, current: &Document) -> Option<Arc<Rollout>> {
-        let stamp = current.stamp();
+        let revision_id = current.stamp();
         let rollout = self.fleet.overrides.holding().rollout?;
-        let is_beside = rollout.change_of(stamp.digest).is_some();
-        let is_led = rollout.plan.is_some() && (is_beside || rollout.has_become(stamp));
+        let is_based_on_current = rollout.change_of(revision_id.digest).is_some();
+        let is_active = rollout.plan.is_some() && (is_based_on_current || rollout.has_become(revision_id));
         // A single load balancer accepts the next spec at once.
-        (is_led && !rollout.skipped_canary()).then_some(rollout)
+        (is_active && !rollout.skipped_canary()).then_some(rollout)
     }
 
-    /// Refuses to begin anything else while a spec goes out in waves.
+    /// Fails if an automatic rollout is in progress.
     pub(crate) fn expect_no_waves(&self) -> Result<(), Failure> {
         let current = self.fleet.specs.document();
         match current.and_then(|current| self.in_waves(&current)) {
@@ -133,7 +134,7 @@ impl Rollouts {
         }
     }
 
-    /// Who would have `spec` after each wave, if it went out in waves.
+    /// Returns the waves in which `spec` would be rolled out. The list is empty if `spec` needs no rollout.
     pub(crate) fn waves_of(&self, spec: &str) -> Vec<String> {
         let current = self.fleet.specs.document();
         let plan = current.and_then(|current| self.plan_of(&current, spec, BTreeSet::new()));
@@ -141,42 +142,44 @@ impl Rollouts {
         waves.iter().map(ToString::to_string).collect()
     }
 
-    /// How `spec` goes out in place of `current`, if in waves: as that says, or else as it says itself. What changes nothing for clients
-    /// needs none.
+    /// Returns the rollout plan for replacing `current` with `spec`. The `rollout` rules of `current` take precedence
+    /// over those of `spec`.
+    ///
+    /// Returns `None` if neither spec has rules, or if the change does not affect clients.
     fn plan_of(&self, current: &Document, spec: &str, accept: BTreeSet<String>) -> Option<Plan> {
         let specs = &self.fleet.specs;
         let (before, after) = (specs.read(current).ok()?, specs.read_text(spec).ok()?);
         let rules = (before.spec.rollout.as_ref()).or(after.spec.rollout.as_ref())?;
-        let is_other = served(&before.spec) != served(&after.spec);
-        is_other.then(|| Plan {
+        let affects_clients = served(&before.spec) != served(&after.spec);
+        affects_clients.then(|| Plan {
             accept,
             known: self.problems.critical(),
             ..Plan::new(rules.clone())
         })
     }
 
-    /// Gives what `rollout` tries to its next wave, or to all. Returns the new spec if it has become that.
+    /// Starts the next wave of `rollout`, or promotes its candidate. Returns the write of the spec after a promotion.
     pub(crate) async fn advance(
         &self,
         rollout: &Rollout,
-        to: Advance,
+        target: Advance,
         intent: Intent,
     ) -> Result<Option<Written>, Failure> {
-        let plan = rollout.plan.as_ref().filter(|_| to == Advance::NextWave);
+        let plan = rollout.plan.as_ref().filter(|_| target == Advance::NextWave);
         let eligible = match plan.and(self.fleet.rollout()) {
             Some((_, spec)) => self.eligible(&spec).await,
             None => Vec::new(),
         };
-        let following = plan.map(|plan| {
-            // Without nodes the current wave has not begun, or is to begin anew.
+        let next_step = plan.map(|plan| {
+            // A rollout without nodes has not started its current wave, or must restart it.
             let from = plan.wave + usize::from(!rollout.nodes.is_empty());
             next(&plan.rules.waves, from, &rollout.nodes, &eligible)
         });
-        if following == Some(Next::All) && rollout.nodes.is_empty() {
-            // Nobody has tried it.
+        if next_step == Some(Next::All) && rollout.nodes.is_empty() {
+            // No canary has run the candidate, so it must not be promoted.
             return Err(Failure::NoRollout);
         }
-        let Some(Next::Wave(wave, nodes)) = following else {
+        let Some(Next::Wave(wave, nodes)) = next_step else {
             return self.writer.promote(rollout, intent).await.map(Some);
         };
         let comment = format!("wave {} of a rollout", wave + 1);
@@ -186,9 +189,9 @@ impl Rollouts {
                 (plan.wave, plan.paused, plan.conclusion) = (wave, None, None);
             }
         };
-        let is_meant = |stored: &Rollout| same_wave(stored, rollout);
+        let verify = |stored: &Rollout| same_wave(stored, rollout);
         self.store
-            .change_rollout(&intent.author, &comment, is_meant, change)
+            .change_rollout(&intent.author, &comment, verify, change)
             .await?;
         Ok(None)
     }
@@ -215,22 +218,22 @@ impl Rollouts {
         written.await.map(drop)
     }
 
-    /// Has the rollout stay where it is, as `paused` says why, or go on.
+    /// Pauses the rollout with the reason `paused`, or resumes it if `paused` is `None`.
     pub(crate) async fn set_paused(
         &self,
         author: &str,
         comment: &str,
         expected_digest: &str,
         paused: Option<&str>,
-        note: &Note,
+        audit: &Note,
     ) -> Result<Written, Failure> {
         self.fleet.expect_leader()?;
         let spec = self.fleet.specs.document().ok_or(Failure::NoSpec)?;
-        let is_meant = |rollout: &Rollout| {
+        let verify = |rollout: &Rollout| {
             let change = rollout.change_of(spec.stamp().digest);
             change.ok_or(Failure::NoRollout)?;
             expect_digest(rollout, expected_digest)?;
-            note.about(node_names(&rollout.nodes));
+            audit.about(node_names(&rollout.nodes));
             rollout.plan.as_ref().map(drop).ok_or(Failure::NoWaves)
         };
         let change = |rollout: &mut Rollout| {
@@ -238,7 +241,7 @@ impl Rollouts {
                 plan.paused = paused.map(ToOwned::to_owned);
             }
         };
-        let written = self.store.change_rollout(author, comment, is_meant, change);
+        let written = self.store.change_rollout(author, comment, verify, change);
         Ok(written.await?.into())
     }
 
@@ -248,11 +251,11 @@ impl Rollouts {
         author: Author<'_>,
         reason: String,
         expected_digest: &str,
-        note: &Note,
+        audit: &Note,
     ) -> Result<Written, Failure> {
         if let Some(rollout) = self.fleet.promoted() {
             expect_digest(&rollout, expected_digest)?;
-            note.about("the last wave");
+            audit.about("the last wave");
             self.revert(&rollout, author.name, &reason).await?;
             let ending = Ending::Aborted(reason);
             let written = self
@@ -267,10 +270,10 @@ impl Rollouts {
             let rollout = stored.rollout_beside(newest.stamp().digest);
             let rollout = rollout.ok_or(Failure::NoRollout)?;
             expect_digest(rollout, expected_digest)?;
-            note.about(node_names(&rollout.nodes));
+            audit.about(node_names(&rollout.nodes));
             overrides.take_back(reason.clone(), now_ms());
-            if let Some(tried) = &mut overrides.tried {
-                tried.is_aborted = true;
+            if let Some(rollback) = &mut overrides.tried {
+                rollback.is_aborted = true;
             }
             Ok(Some(OverridesUpdate::new(overrides, reason.clone())))
         };
@@ -280,7 +283,7 @@ impl Rollouts {
         Ok(written.into())
     }
 
-    /// The answer to who applies what `rollout` tries beside `current`.
+    /// Builds the `ApplySpec` response for a spec that is the candidate of `rollout`, based on `current`.
     pub(crate) fn apply_response(
         &self,
         current: &Document,
@@ -298,7 +301,7 @@ impl Rollouts {
     }
 }
 
-/// Refuses another spec while `rollout` goes on.
+/// Returns the error that rejects another spec while `rollout` is in progress.
 fn under_way_already(rollout: &Rollout) -> Failure {
     let plan = rollout.plan.as_ref();
     let waves = plan.map_or(0, |plan| plan.rules.waves.len());
@@ -310,7 +313,7 @@ fn under_way_already(rollout: &Rollout) -> Failure {
     }
 }
 
-/// What of a spec reaches clients through HAProxy. Its other parts concern the whole fleet.
+/// Returns the parts of `spec` that affect clients through HAProxy. The other parts configure the fleet as a whole.
 fn served(spec: &Spec) -> Spec {
     Spec {
         rollout: None,
@@ -320,10 +323,10 @@ fn served(spec: &Spec) -> Spec {
     }
 }
 
-/// Refuses to lead on a rollout that another call has led on meanwhile.
-fn same_wave(stored: &Rollout, seen: &Rollout) -> Result<(), Failure> {
+/// Fails if a concurrent call has advanced or replaced the `expected` rollout.
+fn same_wave(stored: &Rollout, expected: &Rollout) -> Result<(), Failure> {
     let wave = |rollout: &Rollout| rollout.plan.as_ref().map(|plan| plan.wave);
-    match stored.is_of(seen) && wave(stored) == wave(seen) {
+    match stored.is_of(expected) && wave(stored) == wave(expected) {
         true => Ok(()),
         false => Err(Failure::NoRollout),
     }

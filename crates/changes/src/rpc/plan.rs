@@ -1,4 +1,4 @@
-//! `PlanSpec`: what a spec would change on each node.
+//! The `PlanSpec` handler, which reports what a spec would change on each node.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -18,7 +18,7 @@ use tonic::{Request, Response};
 use crate::apply::Changes;
 use crate::validate::undo::check_undo;
 
-/// How long a name may take to be found, for a plan.
+/// The timeout for resolving a certificate's domain name.
 const LOOK_UP: Duration = Duration::from_secs(2);
 
 /// Handles `PlanSpec`.
@@ -27,10 +27,10 @@ pub async fn plan(
     request: Request<v1::PlanSpecRequest>,
 ) -> Answer<v1::PlanSpecResponse> {
     let caller = caller(&request)?;
-    let turn = changes.permits.for_check(caller).await?;
-    let standing = access::standing(caller);
+    let permit = changes.permits.for_check(caller).await?;
+    let permission = access::standing(caller);
     let (origin, author) = (
-        SpecOrigin::Proposed(standing),
+        SpecOrigin::Proposed(permission),
         caller.identity.principal.to_string(),
     );
     let v1::PlanSpecRequest {
@@ -38,14 +38,14 @@ pub async fn plan(
         this_node_only,
         files,
     } = request.into_inner();
-    let whole = changes
+    let resolved = changes
         .validator
         .files
-        .proposal(&spec, files, turn.as_ref())
+        .proposal(&spec, files, permit.as_ref())
         .await?;
-    let spec = whole.text.as_str();
+    let spec = resolved.text.as_str();
     let mut candidate = changes.local.renderer.read(spec, origin)?;
-    // Who asks for one node's plan asks others too, and one of them has the tests run.
+    // A request for one node's plan is part of a fan-out, whose coordinator runs the tests.
     candidate.is_tested = !this_node_only;
     if !this_node_only {
         candidate.check_features(changes.validator.features)?;
@@ -57,7 +57,7 @@ pub async fn plan(
         .warnings;
     warnings.extend(changes.validator.caveats(&candidate.spec, &BTreeSet::new()));
     if !this_node_only {
-        warnings.extend(check_undo(&changes.fleet, spec, &author, None, turn.as_ref()).await?);
+        warnings.extend(check_undo(&changes.fleet, spec, &author, None, permit.as_ref()).await?);
     }
     let base = changes.fleet.specs.document();
     let base_revision = base.as_ref().map(|base| base.revision().to_string());
@@ -69,18 +69,18 @@ pub async fn plan(
             .files
             .difference((name, text), ("this spec", spec))
     });
-    let orders = changes.orders_of(&candidate, standing).await;
+    let orders = changes.orders_of(&candidate, permission).await;
     let mut nodes = Vec::new();
     if !changes.local.renderer.is_witness {
         nodes.push(changes.plan_here(&candidate).await);
     }
-    // The others have turns of their own. Who kept this one for that long could wait for somebody who waits for it.
-    drop(turn);
+    // Peers acquire their own permits. Holding this permit while waiting for them could deadlock.
+    drop(permit);
     if !this_node_only {
-        let others = changes.fleet.others_with_haproxy().into_iter();
+        let peers = changes.fleet.others_with_haproxy().into_iter();
         let files = changes.validator.files.new_files(spec);
-        let others = others.map(|node| Peer::plan(&changes.fleet.cluster, node, spec, &files));
-        nodes.extend(join_all(others).await);
+        let peers = peers.map(|node| Peer::plan(&changes.fleet.cluster, node, spec, &files));
+        nodes.extend(join_all(peers).await);
         nodes.sort_by(|a, b| a.node_id.cmp(&b.node_id));
     }
     Ok(Response::new(v1::PlanSpecResponse {
@@ -94,23 +94,23 @@ pub async fn plan(
 }
 
 impl Changes {
-    /// What it would take to run `candidate` here, or why nobody can say.
+    /// Returns the steps that this node would take to run `candidate`, or the error that prevents planning.
     async fn plan_here(&self, candidate: &RenderedSpec) -> v1::NodePlan {
         let node_id = self.fleet.node.to_string();
-        if let Some(own) = self.local.local_config.newest() {
+        if let Some(local_config) = self.local.local_config.newest() {
             return v1::NodePlan {
                 node_id,
                 change: Change::Nothing.as_str().to_owned(),
-                reason: own.words(),
+                reason: local_config.words(),
                 ..v1::NodePlan::default()
             };
         }
         let newest = self.local.renderer.current();
-        let taken = self
+        let conflicts = self
             .validator
             .taken_here(candidate, newest.as_ref())
             .into_iter();
-        let taken_ports = taken.map(Into::into).collect();
+        let taken_ports = conflicts.map(Into::into).collect();
         match candidate.plan(&self.local.renderer.inspector).await {
             Ok(plan) => v1::NodePlan {
                 taken_ports,
@@ -129,46 +129,47 @@ impl Changes {
         }
     }
 
-    /// The certificates that the fleet would order if it had the spec `candidate`, which somebody of `standing` proposes.
-    async fn orders_of(&self, candidate: &RenderedSpec, standing: Standing) -> Vec<String> {
+    /// Describes the certificates that the fleet would order for `candidate`. Names are resolved only if the caller may
+    /// apply the spec.
+    async fn orders_of(&self, candidate: &RenderedSpec, permission: Standing) -> Vec<String> {
         let secrets = self.fleet.secrets.open().unwrap_or_default();
-        let mut told = Vec::new();
+        let mut descriptions = Vec::new();
         for order in &candidate.spec.certificates {
             let name = CertificateName::new(order.name()).ok();
             if name.is_none_or(|name| secrets.get(&name).is_some()) {
                 continue;
             }
-            let issuer = order.issuers.first().map_or("", AcmeDirectory::name);
+            let ca = order.issuers.first().map_or("", AcmeDirectory::name);
             let names = order.names.join(", ");
-            let mut words = format!("{} from {issuer}, for {names}", order.name());
-            if standing == Standing::MayApply && order.challenge() == Challenge::Http {
-                let looks = order.names.iter().map(|name| self.astray(name));
-                for astray in join_all(looks).await.into_iter().flatten() {
-                    words = format!("{words}; {astray}");
+            let mut description = format!("{} from {ca}, for {names}", order.name());
+            if permission == Standing::MayApply && order.challenge() == Challenge::Http {
+                let lookups = order.names.iter().map(|name| self.astray(name));
+                for warning in join_all(lookups).await.into_iter().flatten() {
+                    description = format!("{description}; {warning}");
                 }
             }
-            told.push(words);
+            descriptions.push(description);
         }
-        told
+        descriptions
     }
 
-    /// Where `name` leads, if that is to none of the fleet's known addresses.
+    /// Returns a warning if `name` does not resolve, or resolves to an address that no node reports.
     async fn astray(&self, name: &str) -> Option<String> {
-        let found = tokio::time::timeout(LOOK_UP, tokio::net::lookup_host((name, 80)));
-        let found: Vec<_> = match found.await.ok()? {
-            Ok(found) => found.map(|place| place.ip()).collect(),
+        let lookup = tokio::time::timeout(LOOK_UP, tokio::net::lookup_host((name, 80)));
+        let resolved: Vec<_> = match lookup.await.ok()? {
+            Ok(addresses) => addresses.map(|socket| socket.ip()).collect(),
             Err(_) => return Some(format!("{name} does not resolve yet")),
         };
         let view = self.fleet.view();
         let reports = view.members.iter().map(|member| &member.report);
-        let own = reports.flat_map(|report| {
+        let node_addresses = reports.flat_map(|report| {
             let public = report.addresses.values().copied();
             public.chain([report.data_address])
         });
-        let own: BTreeSet<IpAddr> = own.collect();
-        let other = found.into_iter().find(|address| !own.contains(address))?;
+        let node_addresses: BTreeSet<IpAddr> = node_addresses.collect();
+        let foreign = resolved.into_iter().find(|address| !node_addresses.contains(address))?;
         Some(format!(
-            "{name} resolves to {other}, which is not a known address of any node"
+            "{name} resolves to {foreign}, which is not a known address of any node"
         ))
     }
 }

@@ -20,40 +20,40 @@ use crate::rollout::status::{analysis_message, comparison, rollout_message, take
 use crate::rollout::waves::{Advance, expect_digest};
 use crate::rollout_store::node_names;
 
-/// When nodes run the fleet's spec again if nobody says more.
+/// The default lifetime of a manual canary.
 const LASTING: Duration = Duration::from_secs(3_600);
 
 pub async fn start(
     rollouts: &Rollouts,
     request: Request<v1::StartRolloutRequest>,
 ) -> Answer<v1::StartRolloutResponse> {
-    let (note, author, request) = received(request)?;
+    let (audit, author, request) = received(request)?;
     rollouts.fleet.expect_leader()?;
     rollouts.expect_no_waves()?;
-    let lasting = lasting(request.lasting)?.unwrap_or(LASTING);
-    let whole = rollouts
+    let duration = lasting(request.lasting)?.unwrap_or(LASTING);
+    let resolved = rollouts
         .validator
         .files
         .proposal(&request.spec, request.files, None)
         .await?;
-    let nodes = rollouts.canaries(&request.node_ids, &whole.text).await?;
-    note.about(node_names(&nodes));
+    let nodes = rollouts.canaries(&request.node_ids, &resolved.text).await?;
+    audit.about(node_names(&nodes));
     let expected = optional("expected_revision", &request.expected_revision)?;
     let since_ms = now_ms();
-    let lasting = i64::try_from(lasting.as_millis()).unwrap_or(i64::MAX);
-    let trial = NewRollout {
+    let duration_ms = i64::try_from(duration.as_millis()).unwrap_or(i64::MAX);
+    let new_rollout = NewRollout {
         nodes,
         plan: None,
         provenance: Provenance {
             author,
             comment: request.comment,
             since_ms,
-            until_ms: Some(since_ms.saturating_add(lasting)),
+            until_ms: Some(since_ms.saturating_add(duration_ms)),
         },
     };
     let origin = SpecOrigin::to_apply(request.without_tests);
-    let (rollout, written, warnings) = rollouts.begin(&whole.text, origin, expected, trial).await?;
-    note.made(written.map(|written| written.header.stamp.revision));
+    let (rollout, written, warnings) = rollouts.begin(&resolved.text, origin, expected, new_rollout).await?;
+    audit.made(written.map(|written| written.header.stamp.revision));
     Ok(Response::new(v1::StartRolloutResponse {
         rollout: Some(rollout_message(&rollouts.fleet.view(), &rollout)),
         warnings: warnings.into_iter().map(Into::into).collect(),
@@ -65,7 +65,8 @@ pub async fn get(
     request: Request<v1::GetRolloutRequest>,
 ) -> Answer<v1::GetRolloutResponse> {
     let request = request.into_inner();
-    // Read first: if the rollout ends in between, the answer has both the rollout and its record, rather than neither.
+    // Read the rollout first. If it ends between the two reads, the response contains both the rollout and its outcome,
+    // rather than neither.
     let (current, promoted) = (rollouts.fleet.rollout(), rollouts.fleet.promoted());
     let stored = rollouts.fleet.overrides.newest();
     let assess = |revision, accept| analysis_message(rollouts.assess_revision(revision, &accept));
@@ -85,7 +86,7 @@ pub async fn get(
     let status = status.filter(|status| status.spec == rollout.given);
     let mut rollout = Rollout::clone(&rollout);
     if let Some(status) = &status {
-        // For a second look no node is named.
+        // The stored rollout names no nodes while it is suspended for a retry.
         rollout.nodes.clone_from(&status.nodes);
     }
     let diff = match request.brief {
@@ -122,23 +123,23 @@ pub async fn promote(
     rollouts: &Rollouts,
     request: Request<v1::PromoteRolloutRequest>,
 ) -> Answer<v1::WriteSpecResponse> {
-    let (note, author, request) = received(request)?;
+    let (audit, author, request) = received(request)?;
     rollouts.fleet.expect_leader()?;
     let base = rollouts.fleet.specs.document().ok_or(Failure::NoSpec)?;
     let (rollout, _) = rollouts.fleet.rollout().ok_or(Failure::NoRollout)?;
     expect_digest(&rollout, &request.expected_digest)?;
     let names = node_names(&rollout.nodes);
-    note.about(names.as_str());
+    audit.about(names.as_str());
     let comment = [request.comment, rollout.provenance.comment.clone()];
-    let comment = comment.into_iter().find(|words| !words.is_empty());
+    let comment = comment.into_iter().find(|text| !text.is_empty());
     let comment = comment.unwrap_or_else(|| format!("promote the canary on {names}"));
     let intent = Intent::new(author, comment, false);
-    let to = match request.all {
+    let target = match request.all {
         true => Advance::AllNodes,
         false => Advance::NextWave,
     };
-    if let Some(written) = rollouts.advance(&rollout, to, intent).await? {
-        return Ok(written.answer(&note));
+    if let Some(written) = rollouts.advance(&rollout, target, intent).await? {
+        return Ok(written.answer(&audit));
     }
     let rollout = rollouts.fleet.rollout().ok_or(Failure::NoRollout)?.0;
     Ok(Response::new(
@@ -150,45 +151,45 @@ pub async fn pause(
     rollouts: &Rollouts,
     request: Request<v1::PauseRolloutRequest>,
 ) -> Answer<v1::WriteOverrideResponse> {
-    let (note, author, request) = received(request)?;
+    let (audit, author, request) = received(request)?;
     let reason = match request.comment.as_str() {
         "" => format!("{author} paused it"),
-        words => format!("{author} paused it: {words}"),
+        comment => format!("{author} paused it: {comment}"),
     };
     let expected = &request.expected_digest;
-    let written = rollouts.set_paused(&author, &reason, expected, Some(&reason), &note);
-    Ok(written.await?.answer(&note))
+    let written = rollouts.set_paused(&author, &reason, expected, Some(&reason), &audit);
+    Ok(written.await?.answer(&audit))
 }
 
 pub async fn resume(
     rollouts: &Rollouts,
     request: Request<v1::ResumeRolloutRequest>,
 ) -> Answer<v1::WriteOverrideResponse> {
-    let (note, author, request) = received(request)?;
+    let (audit, author, request) = received(request)?;
     let comment = match request.comment.as_str() {
         "" => "resume the rollout",
-        words => words,
+        text => text,
     };
     let expected = &request.expected_digest;
-    let written = rollouts.set_paused(&author, comment, expected, None, &note);
-    Ok(written.await?.answer(&note))
+    let written = rollouts.set_paused(&author, comment, expected, None, &audit);
+    Ok(written.await?.answer(&audit))
 }
 
 pub async fn abort(
     rollouts: &Rollouts,
     request: Request<v1::AbortRolloutRequest>,
 ) -> Answer<v1::WriteOverrideResponse> {
-    let (note, author, request) = received(request)?;
+    let (audit, author, request) = received(request)?;
     rollouts.fleet.expect_leader()?;
     let reason = match request.comment.as_str() {
         "" => format!("{author} aborted it"),
-        words => format!("{author} aborted it: {words}"),
+        comment => format!("{author} aborted it: {comment}"),
     };
     let force = request.force_without_majority;
     let author = Author {
         name: &author,
         force,
     };
-    let written = rollouts.abort(author, reason, &request.expected_digest, &note);
-    Ok(written.await?.answer(&note))
+    let written = rollouts.abort(author, reason, &request.expected_digest, &audit);
+    Ok(written.await?.answer(&audit))
 }

@@ -1,4 +1,4 @@
-//! Which way requests take.
+//! The `GetRoute` handler, which reports how HAProxy would route a request.
 
 use hafleet_api::call::{Answer, caller, this_node};
 use hafleet_api::relay::OwnClient;
@@ -21,14 +21,14 @@ pub async fn get<A: Admin>(
     request: Request<v1::GetRouteRequest>,
 ) -> Answer<v1::GetRouteResponse> {
     let caller = caller(&request)?;
-    let standing = access::standing(caller);
+    let permission = access::standing(caller);
     audit_proposal(&request, &request.get_ref().spec);
     this_node(&request.get_ref().node_id)?;
     if changes.local.renderer.is_witness {
         return elsewhere(&changes.fleet, client, request.into_inner()).await;
     }
-    // For all callers, since an HAProxy of its own may need much memory.
-    let turn = changes.permits.take(&caller.identity).await?;
+    // Every caller needs a permit, because the dry run starts an HAProxy process that may use a lot of memory.
+    let permit = changes.permits.take(&caller.identity).await?;
     let mut request = request.into_inner();
     let files = std::mem::take(&mut request.files);
     let mut candidate = match request.spec.as_str() {
@@ -37,30 +37,30 @@ pub async fn get<A: Admin>(
             .renderer
             .read(changes.fleet.revision(None)?.body(), SpecOrigin::Stored)?,
         spec => {
-            let whole = changes
+            let resolved = changes
                 .validator
                 .files
-                .proposal(spec, files, Some(&turn))
+                .proposal(spec, files, Some(&permit))
                 .await?;
             changes
                 .local
                 .renderer
-                .read(&whole.text, SpecOrigin::Proposed(standing))?
+                .read(&resolved.text, SpecOrigin::Proposed(permission))?
         }
     };
-    candidate.standing = standing;
+    candidate.standing = permission;
     let test = asked(request)?;
-    let ways = candidate
+    let routes = candidate
         .ways(&changes.local.renderer.inspector, &[test])
         .await?;
-    let way = ways.into_iter().next();
-    let way = way.ok_or_else(|| Failure::Internal("the HAProxy dry run returned no result".to_owned()))?;
+    let route = routes.into_iter().next();
+    let route = route.ok_or_else(|| Failure::Internal("the HAProxy dry run returned no result".to_owned()))?;
     Ok(Response::new(route_message(
-        way.map_err(|reason| wrong("url", reason))?,
+        route.map_err(|reason| wrong("url", reason))?,
     )))
 }
 
-/// Has a node answer that has an HAProxy, in the caller's name.
+/// Forwards the request, on behalf of the caller, to a node that runs HAProxy.
 async fn elsewhere<A: Admin>(
     fleet: &Fleet,
     client: &OwnClient<A>,
@@ -83,13 +83,13 @@ async fn elsewhere<A: Admin>(
             Err(status) if status.code() == Code::Unavailable => {
                 reasons.push(format!("{node}: {}", status.message()));
             }
-            answer => return answer,
+            response => return response,
         }
     }
     Err(no_haproxy(&reasons).into())
 }
 
-/// What `request` asks for.
+/// Converts `request` to a validated routing test.
 fn asked(request: v1::GetRouteRequest) -> Result<RouteTest, Failure> {
     let address = |field, text: &str| match text {
         "" => Ok(None),
@@ -108,31 +108,31 @@ fn asked(request: v1::GetRouteRequest) -> Result<RouteTest, Failure> {
     };
     match test.faults("").into_iter().next() {
         None => Ok(test),
-        Some(fault) => Err(wrong(&fault.path, fault.message)),
+        Some(error) => Err(wrong(&error.path, error.message)),
     }
 }
 
-/// That the field `named` of a request is wrong.
-fn wrong(named: &str, problem: String) -> Failure {
+/// Returns an error for the request field `name`. Errors in other fields are attributed to `url`.
+fn wrong(name: &str, problem: String) -> Failure {
     let mut fields = ["method", "headers", "from", "to"].into_iter();
-    let field = fields.find(|field| *field == named);
+    let field = fields.find(|field| *field == name);
     Failure::invalid(field.unwrap_or("url"), problem)
 }
 
-/// What the API says of `way`.
-pub fn route_message(way: Way) -> v1::GetRouteResponse {
-    let status = way.status().unwrap_or_default().into();
-    let differences = way.differences.into_iter();
-    let differences = differences.map(|(place, difference)| {
+/// Converts the result of a dry run to its API message.
+pub fn route_message(route: Way) -> v1::GetRouteResponse {
+    let status = route.status().unwrap_or_default().into();
+    let differences = route.differences.into_iter();
+    let differences = differences.map(|(location, difference)| {
         let message = words(difference).to_owned();
-        Finding { message, ..place }.into()
+        Finding { message, ..location }.into()
     });
     v1::GetRouteResponse {
-        frontend: way.frontend,
-        backend: way.backend.unwrap_or_default(),
-        served: way.end == End::Server,
+        frontend: route.frontend,
+        backend: route.backend.unwrap_or_default(),
+        served: route.end == End::Server,
         status,
-        headers: match way.end {
+        headers: match route.end {
             End::Answer { headers, .. } => headers
                 .iter()
                 .map(|(name, value)| {
@@ -142,7 +142,7 @@ pub fn route_message(way: Way) -> v1::GetRouteResponse {
                 .collect(),
             End::Server | End::Refused => Default::default(),
         },
-        rules: way.rules.into_iter().map(Into::into).collect(),
+        rules: route.rules.into_iter().map(Into::into).collect(),
         differences: differences.collect(),
     }
 }

@@ -26,7 +26,7 @@ pub async fn check(
     request: Request<v1::CheckSpecRequest>,
 ) -> Answer<v1::CheckSpecResponse> {
     let caller = caller(&request)?;
-    let turn = changes.permits.for_check(caller).await?;
+    let permit = changes.permits.for_check(caller).await?;
     let origin = SpecOrigin::Proposed(access::standing(caller));
     let v1::CheckSpecRequest {
         spec,
@@ -34,36 +34,36 @@ pub async fn check(
         without_tests,
         this_node_only,
     } = request.into_inner();
-    let whole = changes
+    let resolved = changes
         .validator
         .files
-        .proposal(&spec, files, turn.as_ref())
+        .proposal(&spec, files, permit.as_ref())
         .await?;
-    let mut candidate = changes.local.renderer.read(&whole.text, origin)?;
+    let mut candidate = changes.local.renderer.read(&resolved.text, origin)?;
     candidate.is_tested = !without_tests;
-    let said = match this_node_only {
+    let report = match this_node_only {
         true => {
             changes
                 .validator
-                .ask_haproxy(&candidate, &whole.text)
+                .ask_haproxy(&candidate, &resolved.text)
                 .await?
         }
         false => {
             candidate.check_features(changes.validator.features)?;
             changes
                 .validator
-                .ask_all_versions(&candidate, &whole.text, origin, turn)
+                .ask_all_versions(&candidate, &resolved.text, origin, permit)
                 .await?
         }
     };
-    let untested = dry_run::untested(said.untested);
-    let warnings = said.warnings.into_iter().chain(untested);
+    let untested = dry_run::untested(report.untested);
+    let warnings = report.warnings.into_iter().chain(untested);
     Ok(Response::new(v1::CheckSpecResponse {
         warnings: warnings.map(Into::into).collect(),
     }))
 }
 
-/// Marks a call for the audit log if it carries a `spec`. An empty one stands for the stored spec.
+/// Marks a call for the audit log if it carries a `spec`. An empty `spec` refers to the stored spec.
 pub(crate) fn audit_proposal<T>(request: &Request<T>, spec: &str) {
     if !spec.is_empty() {
         note(request).about("a proposed spec");
@@ -75,10 +75,10 @@ pub async fn render(
     request: Request<v1::RenderSpecRequest>,
 ) -> Answer<v1::RenderSpecResponse> {
     let caller = caller(&request)?;
-    let standing = access::standing(caller);
+    let permission = access::standing(caller);
     audit_proposal(&request, &request.get_ref().spec);
     this_node(&request.get_ref().node_id)?;
-    let turn = changes.permits.for_check(caller).await?;
+    let permit = changes.permits.for_check(caller).await?;
     let request = request.into_inner();
     let candidate = match request.spec.as_str() {
         "" => changes
@@ -86,15 +86,15 @@ pub async fn render(
             .renderer
             .read(changes.fleet.revision(None)?.body(), SpecOrigin::Stored)?,
         spec => {
-            let whole = changes
+            let resolved = changes
                 .validator
                 .files
-                .proposal(spec, request.files, turn.as_ref())
+                .proposal(spec, request.files, permit.as_ref())
                 .await?;
             changes
                 .local
                 .renderer
-                .read(&whole.text, SpecOrigin::Proposed(standing))?
+                .read(&resolved.text, SpecOrigin::Proposed(permission))?
         }
     };
     Ok(Response::new(v1::RenderSpecResponse {
@@ -111,7 +111,7 @@ pub async fn apply(
     changes: &Changes,
     request: Request<v1::ApplySpecRequest>,
 ) -> Answer<v1::WriteSpecResponse> {
-    let (note, author, request) = received(request)?;
+    let (audit, author, request) = received(request)?;
     let intent = Intent::new(author, request.comment, request.force_without_majority);
     let proposal = Proposal {
         text: request.spec,
@@ -130,7 +130,7 @@ pub async fn apply(
     };
     Ok(
         match changes.apply(proposal, intent.after(request.spent)).await? {
-            Applied::Committed(written) => written.answer(&note),
+            Applied::Committed(written) => written.answer(&audit),
             Applied::Staged(response) => Response::new(*response),
         },
     )
@@ -140,11 +140,11 @@ pub async fn edit(
     changes: &Changes,
     request: Request<v1::EditSpecRequest>,
 ) -> Answer<v1::WriteSpecResponse> {
-    let (note, author, mut request) = received(request)?;
+    let (audit, author, mut request) = received(request)?;
     changes.fleet.expect_leader()?;
     let skipped = changes.writer.read_lists(&mut request.edits)?;
     let edits: Arc<[v1::SpecEdit]> = request.edits.into();
-    note.about(describe_edits(&edits));
+    audit.about(describe_edits(&edits));
     let expected = optional("expected_revision", &request.expected_revision)?;
     let origin = SpecOrigin::to_apply(request.without_tests);
     let intent = Intent::new(author, request.comment, request.force_without_majority);
@@ -153,15 +153,15 @@ pub async fn edit(
         .edit(&edits, origin, expected, intent.after(request.spent))
         .await?;
     written.warnings.extend(skipped);
-    Ok(written.answer(&note))
+    Ok(written.answer(&audit))
 }
 
 pub async fn rollback(
     changes: &Changes,
     request: Request<v1::RollbackSpecRequest>,
 ) -> Answer<v1::WriteSpecResponse> {
-    let (note, author, request) = received(request)?;
-    note.about(request.revision.as_str());
+    let (audit, author, request) = received(request)?;
+    audit.about(request.revision.as_str());
     let revision = required("revision", &request.revision)?;
     let expect = optional("expected_revision", &request.expected_revision)?;
     let expect = expect.map_or(Expect::Any, Expect::Revision);
@@ -179,7 +179,7 @@ pub async fn rollback(
         .writer
         .commit_stored(earlier.body(), Cause::Replace, expect, intent)
         .await?;
-    // A new revision ends a rollout by itself.
+    // A new revision ends a rollout implicitly. If the spec is unchanged, the rollout must be aborted.
     if let Some((rollout, _)) = changes.fleet.rollout().filter(|_| written.is_unchanged) {
         written.warnings.push(
             changes
@@ -189,7 +189,7 @@ pub async fn rollback(
                 .await?,
         );
     }
-    Ok(written.answer(&note))
+    Ok(written.answer(&audit))
 }
 
 pub async fn get(
@@ -221,13 +221,13 @@ pub async fn history(
     let revisions = revisions.into_iter().take(limit);
     let conflicts = changes.fleet.conflicts_of(kind).into_iter().take(limit);
     let dismissed = changes.fleet.dismissed_of(kind).into_iter().take(limit);
-    let tried =
+    let rolled_back =
         occupy(|| changes.rollouts.rolled_back(limit)).map_err(|error| store_failure(&error))?;
     Ok(Response::new(v1::ListSpecHistoryResponse {
         revisions: revisions.map(Into::into).collect(),
         conflicts: conflicts.map(Into::into).collect(),
         dismissed: dismissed.map(Into::into).collect(),
-        tried: tried.into_iter().map(taken_back_message).collect(),
+        tried: rolled_back.into_iter().map(taken_back_message).collect(),
     }))
 }
 
@@ -276,19 +276,19 @@ pub async fn files(
     };
     let contents = loaded.spec.files.iter();
     let contents = contents.filter_map(|(name, file)| Some((name, file.text()?)));
-    let wanted = contents.filter(|(file, _)| name.is_empty() || **file == name);
-    let files = wanted.map(|(file, content)| {
-        let kept = match entries.get(file) {
-            Some(SpecFile::Kept(kept)) => kept.clone(),
+    let selected = contents.filter(|(file, _)| name.is_empty() || **file == name);
+    let files = selected.map(|(file, content)| {
+        let stored = match entries.get(file) {
+            Some(SpecFile::Kept(stored)) => stored.clone(),
             _ => KeptFile::default(),
         };
-        let digest = kept.sha256;
+        let digest = stored.sha256;
         let digest = digest.unwrap_or_else(|| Digest::of(content.as_bytes()));
         v1::SpecFileInfo {
             name: file.clone(),
             bytes: u64::try_from(content.len()).unwrap_or(u64::MAX),
             sha256: digest.to_string(),
-            from: kept.from.unwrap_or_default(),
+            from: stored.from.unwrap_or_default(),
             content: match name.is_empty() {
                 true => String::new(),
                 false => content.as_ref().to_owned(),
@@ -297,14 +297,14 @@ pub async fn files(
     });
     let files: Vec<_> = files.collect();
     if files.is_empty() && !name.is_empty() {
-        let there: Vec<_> = entries.keys().map(String::as_str).collect();
-        let there = match there.is_empty() {
+        let names: Vec<_> = entries.keys().map(String::as_str).collect();
+        let hint = match names.is_empty() {
             true => "it has no files".to_owned(),
-            false => format!("its files are {}", there.join(", ")),
+            false => format!("its files are {}", names.join(", ")),
         };
         return Err(Failure::invalid(
             "name",
-            format!("the spec has no file {name:?}; {there}"),
+            format!("the spec has no file {name:?}; {hint}"),
         )
         .into());
     }

@@ -15,16 +15,16 @@ use hafleet_state::{Features, Fleet, Peer, Unanswered};
 
 use crate::files::SpecFiles;
 
-/// What HAProxy says of a spec that it takes.
+/// The diagnostics for a spec that HAProxy accepts.
 pub(crate) struct HaproxyReport {
-    /// Whose HAProxy it is.
+    /// The node whose HAProxy validated the spec.
     pub(crate) by: NodeId,
     pub(crate) warnings: Vec<Finding>,
-    /// The rules that choose a backend and that no test reaches, if there are tests.
+    /// The routing rules that no test covers. Empty if the spec has no tests.
     pub(crate) untested: Vec<Finding>,
 }
 
-/// That no node can ask its HAProxy, for these `reasons`.
+/// Returns the error for when no node's HAProxy is available, with one reason per node.
 pub(crate) fn no_haproxy(reasons: &[String]) -> Failure {
     Failure::NoHaproxy(match reasons.is_empty() {
         true => "the fleet has no live load balancer".to_owned(),
@@ -44,10 +44,10 @@ pub(crate) struct Validator {
 /// A spec that has passed [`Validator::validate`]. No other code can construct one.
 pub(crate) struct ValidatedSpec<'a> {
     text: &'a str,
-    /// The contents of its files.
+    /// The contents of the spec's files.
     pub(crate) files: Texts,
     pub(crate) warnings: Vec<Finding>,
-    /// The steps of its trace so far.
+    /// The timings of the steps so far, for the trace.
     pub(crate) stopwatch: Stopwatch,
 }
 
@@ -73,8 +73,8 @@ impl Validator {
         rendered.check_features(self.features)?;
         self.fleet.require_for_spec(text)?;
         stopwatch.begin("check with HAProxy");
-        let known = rendered.known_warnings(&self.renderer.inspector);
-        let warnings = match known.filter(|_| !rendered.is_tested) {
+        let cached = rendered.known_warnings(&self.renderer.inspector);
+        let warnings = match cached.filter(|_| !rendered.is_tested) {
             Some(warnings) => warnings,
             None => {
                 let report = self.ask_all_versions(&rendered, text, origin, None).await?;
@@ -93,7 +93,8 @@ impl Validator {
         })
     }
 
-    /// What HAProxy says of `candidate`, which `spec` is, and of its tests: this node's, or another's where this one is a witness.
+    /// Validates `candidate`, the rendered form of `spec`, and runs its tests with the local HAProxy. A witness
+    /// delegates to another node.
     pub(crate) async fn ask_haproxy(
         &self,
         candidate: &RenderedSpec,
@@ -136,13 +137,13 @@ impl Validator {
         Err(no_haproxy(&reasons))
     }
 
-    /// What to know before only some load balancers run `spec`.
+    /// Returns warnings about changes in `spec` that a canary cannot evaluate reliably.
     pub(crate) fn caveats(&self, spec: &Spec, accepted: &BTreeSet<String>) -> Vec<Finding> {
         let newest = self.fleet.specs.newest();
         newest.map_or_else(Vec::new, |newest| caveats(&newest.spec, spec, accepted))
     }
 
-    /// The ports that `candidate` binds and the `newest` spec does not, and that another program of this node has.
+    /// Returns the ports that `candidate` adds to the `newest` spec and that another process on this node is using.
     pub(crate) fn taken_here(
         &self,
         candidate: &RenderedSpec,
@@ -154,7 +155,8 @@ impl Validator {
         candidate.taken_ports(&self.renderer.inspector, newest)
     }
 
-    /// Refuses a `candidate`, which `spec` is, that binds a new port where another program of a node has it.
+    /// Rejects `candidate`, the rendered form of `spec`, if it binds a new port that another process is using on any
+    /// node.
     pub(crate) async fn refuse_taken_ports(
         &self,
         candidate: &RenderedSpec,
@@ -164,7 +166,7 @@ impl Validator {
         if !candidate.binds_more_than(newest.as_ref()) {
             return Ok(());
         }
-        let here = v1::NodePlan {
+        let local_plan = v1::NodePlan {
             node_id: self.fleet.node.to_string(),
             taken_ports: self
                 .taken_here(candidate, newest.as_ref())
@@ -173,22 +175,22 @@ impl Validator {
                 .collect(),
             ..v1::NodePlan::default()
         };
-        let others = self.fleet.others_with_haproxy().into_iter();
+        let peers = self.fleet.others_with_haproxy().into_iter();
         let files = self.files.new_files(spec);
-        let others = others.map(|node| Peer::plan(&self.fleet.cluster, node, spec, &files));
-        let plans = join_all(others).await;
-        let findings = plans.into_iter().chain([here]).flat_map(|plan| {
+        let peers = peers.map(|node| Peer::plan(&self.fleet.cluster, node, spec, &files));
+        let plans = join_all(peers).await;
+        let diagnostics = plans.into_iter().chain([local_plan]).flat_map(|plan| {
             let node = plan.node_id;
-            plan.taken_ports.into_iter().map(move |taken| {
-                let found = Finding::from(taken);
-                let message = format!("{} on {node}; use another port, or free this one", found.message);
-                Finding { message, ..found }
+            plan.taken_ports.into_iter().map(move |conflict| {
+                let diagnostic = Finding::from(conflict);
+                let message = format!("{} on {node}; use another port, or free this one", diagnostic.message);
+                Finding { message, ..diagnostic }
             })
         });
-        let findings: Vec<_> = findings.collect();
-        match findings.is_empty() {
+        let diagnostics: Vec<_> = diagnostics.collect();
+        match diagnostics.is_empty() {
             true => Ok(()),
-            false => Err(Failure::InvalidSpec(Findings(findings))),
+            false => Err(Failure::InvalidSpec(Findings(diagnostics))),
         }
     }
 }

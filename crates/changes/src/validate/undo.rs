@@ -1,4 +1,4 @@
-//! Tells the author of a spec whose changes it would undo.
+//! Detects when a spec would undo the changes of other users.
 
 use std::sync::Arc;
 
@@ -8,32 +8,32 @@ use hafleet_model::spec::{self, Finding, Items};
 use hafleet_model::{Document, Revision};
 use hafleet_state::{Fleet, Permit, within_deadline};
 
-/// The most revisions that are examined one by one. Each costs a parse of the spec.
+/// The maximum number of revisions that are examined individually. Each requires parsing a spec.
 const MAX_REVISIONS: usize = 10;
 const MAX_PATHS: usize = 3;
 
-/// Returns a warning for each revision that `spec` undoes, back to the last one by `author`.
+/// Returns a warning for each revision that `spec` undoes, back to the last revision by `author`.
 ///
 /// # Errors
-/// If it undoes a change that is newer than the revision `seen`, by any author, or if the parse deadline passes.
+/// Fails if `spec` undoes a change newer than `base_revision`, by any author, or if the parse deadline passes.
 pub(crate) async fn check_undo(
     fleet: &Fleet,
     spec: &str,
     author: &str,
-    seen: Option<Revision>,
+    base_revision: Option<Revision>,
     permit: Option<&Permit>,
 ) -> Result<Vec<Finding>, Failure> {
     let newest = fleet.specs.document();
-    let Some(newest) = newest.filter(|newest| is_relevant(newest, author, seen)) else {
+    let Some(newest) = newest.filter(|newest| is_relevant(newest, author, base_revision)) else {
         return Ok(Vec::new());
     };
     let (fleet, spec, author) = (fleet.clone(), spec.to_owned(), author.to_owned());
-    let search = move || search_history(&fleet, newest, &spec, &author, seen);
+    let search = move || search_history(&fleet, newest, &spec, &author, base_revision);
     within_deadline(permit.cloned(), search).await?
 }
 
-fn is_relevant(revision: &Document, author: &str, seen: Option<Revision>) -> bool {
-    seen.is_some_and(|seen| revision.revision() > seen) || revision.header().author != author
+fn is_relevant(revision: &Document, author: &str, base_revision: Option<Revision>) -> bool {
+    base_revision.is_some_and(|base_revision| revision.revision() > base_revision) || revision.header().author != author
 }
 
 fn search_history(
@@ -41,9 +41,9 @@ fn search_history(
     mut revision: Arc<Document>,
     spec: &str,
     author: &str,
-    seen: Option<Revision>,
+    base_revision: Option<Revision>,
 ) -> Result<Vec<Finding>, Failure> {
-    let is_unseen = |one: &Document| seen.is_some_and(|seen| one.revision() > seen);
+    let is_unseen = |document: &Document| base_revision.is_some_and(|base_revision| document.revision() > base_revision);
     // The spec cache is not used: it replaces the digests of files with their contents.
     let items = |text: &str| Some(Items::of(&spec::load(text).ok()?.spec));
     let Some((proposed, current)) = items(spec).zip(items(revision.body())) else {
@@ -53,8 +53,8 @@ fn search_history(
     for count in 1..=MAX_REVISIONS {
         let parent = revision.header().parent.map(|parent| parent.revision);
         // The last step covers all remaining unseen revisions at once.
-        let skips = count == MAX_REVISIONS && is_unseen(&revision) && parent != seen;
-        let parent = if skips { seen } else { parent };
+        let skips = count == MAX_REVISIONS && is_unseen(&revision) && parent != base_revision;
+        let parent = if skips { base_revision } else { parent };
         let Some(parent) = parent.and_then(|parent| fleet.revision(Some(parent)).ok()) else {
             break;
         };
@@ -69,7 +69,7 @@ fn search_history(
             }
             warnings.push(Finding::new("", format!("this spec {text}")));
         }
-        if !is_relevant(&parent, author, seen) {
+        if !is_relevant(&parent, author, base_revision) {
             break;
         }
         (revision, after) = (parent, before);
@@ -78,12 +78,12 @@ fn search_history(
 }
 
 fn describe(revision: &Document, includes_earlier: bool, paths: &[String]) -> String {
-    let named = abridged(paths, MAX_PATHS);
+    let listed_paths = abridged(paths, MAX_PATHS);
     let earlier = if includes_earlier {
         " or an earlier one"
     } else {
         ""
     };
     let (number, author) = (revision.revision(), &revision.header().author);
-    format!("undoes revision {number} by {author}{earlier} ({named})")
+    format!("undoes revision {number} by {author}{earlier} ({listed_paths})")
 }

@@ -1,4 +1,5 @@
-//! What HAProxies of other versions say of a spec. A fleet runs several while it is upgraded, and each version refuses other lines.
+//! Validates a spec with each HAProxy version in the fleet. Versions are mixed during an upgrade, and each rejects
+//! different directives.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,80 +18,82 @@ use hafleet_state::{Peer, Permit, Unanswered};
 
 use super::{HaproxyReport, Validator};
 
-/// How long the nodes of one version may take until one of them has answered.
+/// The time allowed for any node of a version to respond.
 const DEADLINE: Duration = Duration::from_secs(5);
-/// After so long without an answer, a further node of the version is asked too.
+/// The delay before the request is also sent to the next node of the same version.
 const NEXT: Duration = Duration::from_secs(1);
-/// So many nodes of a version are asked at most.
+/// The maximum number of nodes that are queried per version.
 const MAX_ASKED: usize = 3;
 
-/// What a version of HAProxy says of a spec.
+/// The result of validating a spec with one HAProxy version.
 #[derive(Debug)]
 struct Opinion {
-    /// The version, and its node or nodes.
+    /// The version and its nodes, such as "HAProxy 3.4.7 on lb2".
     of: String,
     verdict: Verdict,
 }
 
 #[derive(Debug)]
 enum Verdict {
-    /// It takes it; what is to be known of it.
+    /// HAProxy accepts the spec, with these warnings.
     Takes(Vec<Finding>),
     Refuses {
         why: Vec<Finding>,
-        /// Whether its node could not be brought to the fleet's spec either.
+        /// Whether the node has also failed to apply the fleet's current spec.
         is_behind: bool,
     },
-    /// Nobody has said anything, and why.
+    /// No node returned a result, for this reason.
     Silent(String),
 }
 
 impl Validator {
-    /// What HAProxy says of `candidate`, which `spec` is: this node's, and one of each other version in the fleet. `turn` is over when
-    /// this node's has spoken, since others take turns of their own.
+    /// Validates `candidate`, the rendered form of `spec`, with the local HAProxy and with one node of every other
+    /// version.
+    ///
+    /// `permit` is released after the local check, because the other nodes acquire their own permits.
     ///
     /// # Errors
-    /// What one of them refuses. A spec that the fleet had before is refused by this node's alone.
+    /// Fails if any version rejects the spec. Only the local HAProxy can reject a previously stored spec.
     pub(crate) async fn ask_all_versions(
         &self,
         candidate: &RenderedSpec,
         spec: &str,
         origin: SpecOrigin,
-        turn: Option<Permit>,
+        permit: Option<Permit>,
     ) -> Result<HaproxyReport, Failure> {
-        let here = async {
-            let said = self.ask_haproxy(candidate, spec).await;
-            drop(turn);
-            said
+        let local_check = async {
+            let report = self.ask_haproxy(candidate, spec).await;
+            drop(permit);
+            report
         };
-        let (mut said, others) = match self.renderer.is_witness {
+        let (mut report, others) = match self.renderer.is_witness {
             true => {
-                let said = here.await?;
-                let others = self.ask_other_versions(&said.by, spec).await;
-                (said, others)
+                let report = local_check.await?;
+                let others = self.ask_other_versions(&report.by, spec).await;
+                (report, others)
             }
             false => {
                 let others = self.ask_other_versions(&self.fleet.node, spec);
-                try_join(here, others.map(Ok)).await?
+                try_join(local_check, others.map(Ok)).await?
             }
         };
-        weigh(&mut said.warnings, others, origin != SpecOrigin::Stored)?;
-        Ok(said)
+        weigh(&mut report.warnings, others, origin != SpecOrigin::Stored)?;
+        Ok(report)
     }
 
-    /// Asks one node of each version that `asked` does not have. Agents that do not say that they know rollouts would ask others in
-    /// turn, or not understand the spec.
-    async fn ask_other_versions(&self, asked: &NodeId, spec: &str) -> Vec<Opinion> {
+    /// Queries one node of each version other than that of `checked_node`. Agents that do not advertise rollout support
+    /// are skipped, because they would forward the request or fail to parse the spec.
+    async fn ask_other_versions(&self, checked_node: &NodeId, spec: &str) -> Vec<Opinion> {
         let view = self.fleet.view();
-        let known = view.member(asked).and_then(version);
-        let Some(known) = known else {
+        let checked_version = view.member(checked_node).and_then(version);
+        let Some(checked_version) = checked_version else {
             return Vec::new();
         };
         let mut versions: BTreeMap<Version, Vec<&Member>> = BTreeMap::new();
         let others = view.members.iter().filter(|member| member.is_counted);
         let others = others.filter(|member| !member.is_self && member.report.knows_rollouts);
         for member in others {
-            if let Some(version) = version(member).filter(|version| *version != known) {
+            if let Some(version) = version(member).filter(|version| *version != checked_version) {
                 versions.entry(version).or_default().push(member);
             }
         }
@@ -106,54 +109,56 @@ impl Validator {
             .filter(|member| member.liveness.is_live())
             .collect();
         live.sort_by_key(|member| is_behind(member));
-        let asked = live.into_iter().take(MAX_ASKED).zip(0..);
-        let asked = asked.map(|(member, place)| {
-            let asked = async move {
-                tokio::time::sleep(NEXT * place).await;
+        let attempts = live.into_iter().take(MAX_ASKED).zip(0..);
+        let attempts = attempts.map(|(member, index)| {
+            let attempt = async move {
+                tokio::time::sleep(NEXT * index).await;
                 let verdict = self.ask_node(member, spec).await?;
-                let of = format!("HAProxy {version} on {}", member.report.id);
-                Ok::<_, String>(Opinion { of, verdict })
+                let label = format!("HAProxy {version} on {}", member.report.id);
+                Ok::<_, String>(Opinion { of: label, verdict })
             };
-            asked.boxed()
+            attempt.boxed()
         });
-        let asked: Vec<_> = asked.collect();
-        let why = match asked.is_empty() {
+        let attempts: Vec<_> = attempts.collect();
+        let reason = match attempts.is_empty() {
             true => "no node with this version is live".to_owned(),
-            false => match tokio::time::timeout(DEADLINE, select_ok(asked)).await {
-                Ok(Ok((opinion, _))) => return opinion,
-                Ok(Err(why)) => why,
+            false => match tokio::time::timeout(DEADLINE, select_ok(attempts)).await {
+                Ok(Ok((check, _))) => return check,
+                Ok(Err(reason)) => reason,
                 Err(_) => format!("no response within {} s", DEADLINE.as_secs()),
             },
         };
         Opinion {
             of: format!("HAProxy {version} on {names}"),
-            verdict: Verdict::Silent(why),
+            verdict: Verdict::Silent(reason),
         }
     }
 
+    /// Validates `spec` with the HAProxy of `member`.
+    ///
     /// # Errors
-    /// Why that node does not say.
+    /// Returns the reason why the node gave no verdict.
     async fn ask_node(&self, member: &Member, spec: &str) -> Result<Verdict, String> {
-        let lost = || "the node's agent is unreachable".to_owned();
+        let unreachable = || "the node's agent is unreachable".to_owned();
         let peer = Peer::to(&self.fleet.cluster, &member.report.id);
-        let peer = peer.map_err(|_| lost())?;
-        // Where requests go is the same in all versions.
+        let peer = peer.map_err(|_| unreachable())?;
+        // Skip the routing tests, whose results are the same in all versions.
         match peer.check(spec, self.files.new_files(spec), true).await {
             Ok(warnings) => Ok(Verdict::Takes(warnings)),
             Err(Unanswered::Final(Failure::Answered(status))) => match failure::findings(&status) {
-                why if why.is_empty() => Err(status.message().to_owned()),
-                why => Ok(Verdict::Refuses {
-                    why,
+                errors if errors.is_empty() => Err(status.message().to_owned()),
+                errors => Ok(Verdict::Refuses {
+                    why: errors,
                     is_behind: is_behind(member),
                 }),
             },
             Err(Unanswered::Final(failure)) => Err(failure.to_string()),
-            Err(Unanswered::NotSent(_)) => Err(lost()),
+            Err(Unanswered::NotSent(_)) => Err(unreachable()),
         }
     }
 }
 
-/// The version with which `member` would start its next HAProxy.
+/// Returns the HAProxy version that `member` will run after its next reload.
 fn version(member: &Member) -> Option<Version> {
     let DataPlane {
         version, installed, ..
@@ -165,38 +170,39 @@ fn is_behind(member: &Member) -> bool {
     matches!(member.report.apply, ApplyState::Failed { .. })
 }
 
-/// Adds to the `warnings` of one HAProxy what `others` say beyond them.
+/// Adds the diagnostics of other versions to `warnings`, omitting warnings that it already contains.
 ///
 /// # Errors
-/// What others refuse, if that `counts`. Where a node does not have the fleet's spec either, it does not: it would hold up all changes.
-fn weigh(warnings: &mut Vec<Finding>, others: Vec<Opinion>, counts: bool) -> Result<(), Failure> {
-    let mut faults = Vec::new();
-    for Opinion { of, verdict } in others {
-        let says = |words: &str, finding: Finding| Finding {
-            message: format!("{of}{words}: {}", finding.message),
-            ..finding
+/// Fails if `is_strict` is set and another version rejects the spec. A rejection by a node that cannot apply the
+/// current spec either is only a warning, because that node would otherwise block all changes.
+fn weigh(warnings: &mut Vec<Finding>, others: Vec<Opinion>, is_strict: bool) -> Result<(), Failure> {
+    let mut errors = Vec::new();
+    for Opinion { of: label, verdict } in others {
+        let labelled = |suffix: &str, diagnostic: Finding| Finding {
+            message: format!("{label}{suffix}: {}", diagnostic.message),
+            ..diagnostic
         };
         match verdict {
-            Verdict::Takes(more) => {
-                let new = more.into_iter().filter(|found| !warnings.contains(found));
-                let new: Vec<_> = new.map(|found| says("", found)).collect();
+            Verdict::Takes(peer_warnings) => {
+                let new = peer_warnings.into_iter().filter(|warning| !warnings.contains(warning));
+                let new: Vec<_> = new.map(|warning| labelled("", warning)).collect();
                 warnings.extend(new);
             }
-            Verdict::Refuses { why, is_behind } => {
-                let why = why.into_iter().map(|fault| says(" rejects the spec", fault));
-                match counts && !is_behind {
-                    true => faults.extend(why),
-                    false => warnings.extend(why),
+            Verdict::Refuses { why: rejections, is_behind } => {
+                let rejections = rejections.into_iter().map(|error| labelled(" rejects the spec", error));
+                match is_strict && !is_behind {
+                    true => errors.extend(rejections),
+                    false => warnings.extend(rejections),
                 }
             }
-            Verdict::Silent(why) => {
-                warnings.push(Finding::new("", format!("{of} did not validate the spec: {why}")));
+            Verdict::Silent(reason) => {
+                warnings.push(Finding::new("", format!("{label} did not validate the spec: {reason}")));
             }
         }
     }
-    match faults.is_empty() {
+    match errors.is_empty() {
         true => Ok(()),
-        false => Err(Failure::InvalidSpec(Findings(faults))),
+        false => Err(Failure::InvalidSpec(Findings(errors))),
     }
 }
 
@@ -205,30 +211,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_version_refuses_counts_unless_its_node_lacks_the_present_spec_too() {
-        let fault = || Finding::new("frontends[0].raw[0]", "unknown keyword 'x'");
-        let refuses = |is_behind| Opinion {
+    fn rejection_is_an_error_unless_node_is_behind() {
+        let error = || Finding::new("frontends[0].raw[0]", "unknown keyword 'x'");
+        let rejection = |is_behind| Opinion {
             of: "HAProxy 3.4.7 on lb2".to_owned(),
             verdict: Verdict::Refuses {
-                why: vec![fault()],
+                why: vec![error()],
                 is_behind,
             },
         };
-        let known = || vec![Finding::new("", "known")];
-        let Err(Failure::InvalidSpec(faults)) = weigh(&mut known(), vec![refuses(false)], true)
+        let local_warnings = || vec![Finding::new("", "known")];
+        let Err(Failure::InvalidSpec(errors)) = weigh(&mut local_warnings(), vec![rejection(false)], true)
         else {
             panic!("the rejection should be an error");
         };
-        let words = "frontends[0].raw[0]: HAProxy 3.4.7 on lb2 rejects the spec: unknown keyword 'x'";
-        assert_eq!(faults.to_string(), words);
-        for (is_behind, counts) in [(true, true), (false, false)] {
-            let mut warnings = known();
-            weigh(&mut warnings, vec![refuses(is_behind)], counts).unwrap();
-            assert_eq!(warnings[1].to_string(), words);
+        let message = "frontends[0].raw[0]: HAProxy 3.4.7 on lb2 rejects the spec: unknown keyword 'x'";
+        assert_eq!(errors.to_string(), message);
+        for (is_behind, is_strict) in [(true, true), (false, false)] {
+            let mut warnings = local_warnings();
+            weigh(&mut warnings, vec![rejection(is_behind)], is_strict).unwrap();
+            assert_eq!(warnings[1].to_string(), message);
         }
-        let mut warnings = known();
+        let mut warnings = local_warnings();
         let others = [
-            Verdict::Takes([known(), vec![fault()]].concat()),
+            Verdict::Takes([local_warnings(), vec![error()]].concat()),
             Verdict::Silent("no node with this version is live".to_owned()),
         ];
         let others = others.map(|verdict| Opinion {
@@ -236,12 +242,12 @@ mod tests {
             verdict,
         });
         weigh(&mut warnings, others.into(), true).unwrap();
-        let words: Vec<_> = warnings.iter().map(ToString::to_string).collect();
+        let messages: Vec<_> = warnings.iter().map(ToString::to_string).collect();
         let expected = [
             "known",
             "frontends[0].raw[0]: HAProxy 3.4.7 on lb2: unknown keyword 'x'",
             "HAProxy 3.4.7 on lb2 did not validate the spec: no node with this version is live",
         ];
-        assert_eq!(words, expected);
+        assert_eq!(messages, expected);
     }
 }

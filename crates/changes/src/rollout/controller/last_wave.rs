@@ -19,7 +19,7 @@ use super::{RolloutController, poll};
 use crate::rollout::Rollouts;
 use crate::rollout_store::Ending;
 
-/// How long the nodes' analyses may outlast `settle`.
+/// The time by which the nodes' analyses may exceed `settle`.
 const GRACE: Duration = Duration::from_secs(35);
 
 /// The state of the last wave on this leader.
@@ -34,21 +34,21 @@ pub(super) struct LastWave {
 }
 
 impl LastWave {
-    /// Checks the nodes of `view` whose HAProxy works before it gets the spec of `rollout`.
+    /// Starts monitoring the nodes of `view` whose HAProxy is healthy before it receives the spec of `rollout`.
     pub(super) fn new(view: &View, rollout: &Rollout, conclusion: Option<Conclusion>) -> Self {
         let is_healthy = |member: &&Member| {
             let report = &member.report;
-            let follows = !report.is_witness && report.own_configuration.is_none();
+            let runs_fleet_spec = !report.is_witness && report.own_configuration.is_none();
             let has_failed = matches!(report.apply, ApplyState::Failed { revision, .. }
                 if Some(revision) != rollout.promoted());
-            follows && !has_failed || report.tries.is_some_and(|tries| tries.runs)
+            runs_fleet_spec && !has_failed || report.tries.is_some_and(|canary| canary.runs)
         };
         let nodes = view.live().filter(is_healthy);
         Self {
             spec: rollout.given,
             conclusion,
             processes: nodes
-                .map(|one| (one.report.id.clone(), ProcessCheck::default()))
+                .map(|member| (member.report.id.clone(), ProcessCheck::default()))
                 .collect(),
             began: Instant::now(),
             failure: None,
@@ -56,9 +56,9 @@ impl LastWave {
     }
 
     async fn check_processes(&mut self, rollouts: &Rollouts, revision: Revision) -> Option<String> {
-        let (wanted, nodes) = (poll::process_only(), self.processes.keys());
+        let (request, nodes) = (poll::process_only(), self.processes.keys());
         let parts =
-            join_all(nodes.map(|node| rollouts.statistics.query(node, &wanted, poll::TIMEOUT)))
+            join_all(nodes.map(|node| rollouts.statistics.query(node, &request, poll::TIMEOUT)))
                 .await;
         let view = rollouts.fleet.view();
         let now = self.began.elapsed();
@@ -73,7 +73,7 @@ impl LastWave {
                 _ => poll::observation(part, None, true),
             };
             let failure = process.observe(now, node, &observation);
-            // A lost machine, or an HAProxy that was already down, is no reason to change the whole fleet again.
+            // An unreachable node, or an HAProxy that was already down, does not justify rolling back the whole fleet.
             failure.filter(|_| match observation {
                 Observation::HaproxyDown(_) => process.has_answered(),
                 _ => observation != Observation::Unreachable,
@@ -87,7 +87,7 @@ impl RolloutController {
     pub(super) async fn watch_last_wave(&mut self) -> Result<(), Failure> {
         let (rollouts, author) = (&self.rollouts, self.author());
         let promoted = rollouts.fleet.promoted();
-        let Some((rollout, revision)) = promoted.and_then(|one| one.promoted().map(|at| (one, at)))
+        let Some((rollout, revision)) = promoted.and_then(|rollout| rollout.promoted().map(|revision| (rollout, revision)))
         else {
             self.last_wave = None;
             return Ok(());
@@ -98,7 +98,7 @@ impl RolloutController {
         self.due = Some(Instant::now() + poll::INTERVAL);
         let stored = rollouts.fleet.overrides.holding().rollout;
         if stored.is_some_and(|stored| stored.promoted().is_none()) {
-            let is_meant = |stored: &Rollout| match stored.is_of(&rollout) {
+            let verify = |stored: &Rollout| match stored.is_of(&rollout) {
                 true => Ok(()),
                 false => Err(Failure::NoRollout),
             };
@@ -111,7 +111,7 @@ impl RolloutController {
             let comment = "the last wave of a rollout";
             return rollouts
                 .store
-                .change_rollout(&author, comment, is_meant, change)
+                .change_rollout(&author, comment, verify, change)
                 .await
                 .map(drop);
         }
@@ -128,8 +128,8 @@ impl RolloutController {
         };
         let failed = conclusion
             .as_ref()
-            .filter(|one| one.verdict == Verdict::Failed);
-        let failure = failure.or_else(|| failed.map(|one| one.reason.clone()));
+            .filter(|conclusion| conclusion.verdict == Verdict::Failed);
+        let failure = failure.or_else(|| failed.map(|conclusion| conclusion.reason.clone()));
         wave.failure = wave.failure.take().or(failure);
         let ending = match (&wave.failure, conclusion) {
             (Some(reason), _) => {

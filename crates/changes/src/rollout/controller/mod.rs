@@ -25,42 +25,42 @@ use super::status::RolloutStatus;
 use last_wave::LastWave;
 use poll::Poll;
 
-/// Trials begin with a change of the overrides. The timer is for writes that have failed.
+/// The loop's schedule. Changes to the overrides wake the loop; the timer only retries failed writes.
 pub const PACE: Pace = Pace::every_ms(30_000).backoff_ms(1_000, 5_000);
 
-/// How long a trial may name no node: for longer than its sources are waited for.
+/// The maximum time for which a rollout may have no nodes. It exceeds the wait for discovery sources.
 const WITHOUT_NODES: Duration = Duration::from_secs(60);
 
-/// The watch over trials, as the leader's work.
+/// The leader task that monitors rollouts.
 pub struct RolloutController {
     rollouts: Rollouts,
     view: watch::Receiver<Arc<View>>,
     overrides: watch::Receiver<Option<Arc<Document>>>,
 
     trial: Option<Wave>,
-    /// What was tried at the last look.
+    /// The rollout at the previous iteration, for detecting its end.
     tried: Option<Arc<Rollout>>,
     last_wave: Option<LastWave>,
-    /// Since when there is a trial without nodes that this node does not watch.
+    /// The time since which a rollout that this node is not analysing has had no nodes.
     without_nodes: Option<Instant>,
-    /// When the next round is due.
+    /// The time of the next poll.
     due: Option<Instant>,
 }
 
-/// A trial that this node watches.
+/// A canary wave that this node is analysing.
 struct Wave {
-    /// With all its nodes.
+    /// The rollout with all its canaries, even while the wave is suspended.
     rollout: Arc<Rollout>,
     poll: Poll,
     began: Instant,
     canary: Canary,
     /// A decision that has not been stored yet.
     action: Option<Action>,
-    /// Why the next wave does not follow yet; may be empty.
+    /// The reason why the next wave has not started. May be empty.
     waits: String,
 }
 
-/// What a rollback is attributed to. A candidate that is to blame needs `--again` to be rolled out once more.
+/// The cause of a rollback. A candidate that caused its own rollback needs `--again` to be rolled out again.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Blame {
     Candidate,
@@ -68,7 +68,7 @@ enum Blame {
 }
 
 impl RolloutController {
-    /// Creates the controller, which rests until this node leads.
+    /// Creates the controller, which is idle until this node becomes the leader.
     pub fn new(rollouts: Rollouts) -> Self {
         let cluster = &rollouts.fleet.cluster;
         Self {
@@ -90,8 +90,8 @@ impl RolloutController {
             return self.watch_last_wave().await;
         };
         self.last_wave = None;
-        let mut trial = match self.trial.take() {
-            Some(trial) if trial.goes_on_as(&rollout) => trial.renewed(rollout),
+        let mut wave = match self.trial.take() {
+            Some(wave) if wave.goes_on_as(&rollout) => wave.renewed(rollout),
             _ if rollout.nodes.is_empty() => return self.wait_for_nodes(&rollout).await,
             _ => {
                 self.extend(&rollout).await?;
@@ -99,13 +99,13 @@ impl RolloutController {
             }
         };
         self.without_nodes = None;
-        let observations = trial.poll.run(&self.rollouts, &trial.rollout).await;
-        if trial.action.is_none() {
-            trial.action = trial.canary.observe(trial.began.elapsed(), observations);
+        let observations = wave.poll.run(&self.rollouts, &wave.rollout).await;
+        if wave.action.is_none() {
+            wave.action = wave.canary.observe(wave.began.elapsed(), observations);
         }
-        let (rollout, action) = (Arc::clone(&trial.rollout), trial.action.clone());
-        self.due = Some(Instant::now() + trial.interval());
-        self.trial = Some(trial);
+        let (rollout, action) = (Arc::clone(&wave.rollout), wave.action.clone());
+        self.due = Some(Instant::now() + wave.interval());
+        self.trial = Some(wave);
         match action {
             None => return self.conclude(&rollout).await,
             Some(Action::Fail(reason)) => {
@@ -121,8 +121,8 @@ impl RolloutController {
                     .await?;
             }
         }
-        if let Some(trial) = &mut self.trial {
-            trial.action = None;
+        if let Some(wave) = &mut self.trial {
+            wave.action = None;
         }
         Ok(())
     }
@@ -155,7 +155,10 @@ impl RolloutController {
         }
     }
 
-    /// A rollout names no node while its sources are polled and while it is suspended. A leader that fails then leaves it so.
+    /// Restarts or rolls back a rollout that has had no nodes for too long.
+    ///
+    /// A rollout has no nodes while its sources are polled and while it is suspended. It stays in that state if the
+    /// leader fails then.
     async fn wait_for_nodes(&mut self, rollout: &Arc<Rollout>) -> Result<(), Failure> {
         let since = *self.without_nodes.get_or_insert_with(Instant::now);
         if since.elapsed() < WITHOUT_NODES {
@@ -169,10 +172,10 @@ impl RolloutController {
         self.roll_back(rollout, reason, Blame::Leader).await
     }
 
-    /// Has `nodes` run what is tried.
+    /// Assigns the candidate to `nodes`.
     async fn set_nodes(
         &self,
-        trial: &Arc<Rollout>,
+        expected: &Arc<Rollout>,
         nodes: BTreeSet<NodeId>,
         comment: &str,
     ) -> Result<(), Failure> {
@@ -184,70 +187,70 @@ impl RolloutController {
                 rollout.renew(now_ms());
             }
         };
-        self.write(trial, comment, change).await
+        self.write(expected, comment, change).await
     }
 
     /// Rolls the canary back for `reason`.
     async fn roll_back(
         &self,
-        trial: &Arc<Rollout>,
+        expected: &Arc<Rollout>,
         reason: &str,
-        blame: Blame,
+        cause: Blame,
     ) -> Result<(), Failure> {
         tracing::warn!(reason, "rolling back a canary");
         let change = |overrides: &mut Overrides| {
             // A suspended rollout names no node.
             if let Some(rollout) = &mut overrides.rollout {
-                Arc::make_mut(rollout).nodes.clone_from(&trial.nodes);
+                Arc::make_mut(rollout).nodes.clone_from(&expected.nodes);
             }
             overrides.take_back(reason.to_owned(), now_ms());
-            if let Some(tried) = &mut overrides.tried {
-                tried.does_harm = blame == Blame::Candidate;
+            if let Some(rollback) = &mut overrides.tried {
+                rollback.does_harm = cause == Blame::Candidate;
             }
         };
-        self.write(trial, reason, change).await
+        self.write(expected, reason, change).await
     }
 
-    /// Writes what becomes of `trial`, unless it is another one by now.
+    /// Applies `change` to the overrides, unless the `expected` rollout has been replaced.
     async fn write(
         &self,
-        trial: &Rollout,
+        expected: &Rollout,
         comment: &str,
         change: impl Fn(&mut Overrides),
     ) -> Result<(), Failure> {
-        let is_it = |stored: &Rollout| is_same(stored, trial);
+        let is_expected = |stored: &Rollout| is_same(stored, expected);
         let author = self.author();
         let (rollouts, files) = (&self.rollouts, Texts::default());
         rollouts
             .store
-            .change_overrides(is_it, &author, comment, &files, change)
+            .change_overrides(is_expected, &author, comment, &files, change)
             .await
     }
 
-    /// Counts a trial that has ended since the last look.
+    /// Records the outcome of a rollout that has ended since the previous iteration.
     fn count(&mut self) {
         let rollouts = &self.rollouts;
-        let now = self
+        let current = self
             .holding()
             .or_else(|| rollouts.fleet.promoted().map(Arc::new));
-        let before = std::mem::replace(&mut self.tried, now.clone());
-        let is_over = |tried: &Arc<Rollout>| now.is_none_or(|now| !now.is_of(tried));
-        if let Some(tried) = before.filter(is_over) {
+        let previous = std::mem::replace(&mut self.tried, current.clone());
+        let has_ended = |rollout: &Arc<Rollout>| current.is_none_or(|current| !current.is_of(rollout));
+        if let Some(rollout) = previous.filter(has_ended) {
             let spec = rollouts.fleet.specs.document();
             let spec = spec.map(|spec| spec.stamp().digest);
             rollouts
                 .outcomes
-                .ended(&tried, spec, &rollouts.fleet.overrides.newest().value);
+                .ended(&rollout, spec, &rollouts.fleet.overrides.newest().value);
         }
     }
 
     fn show(&self) {
-        let status = self.trial.as_ref().map(|trial| RolloutStatus {
-            spec: trial.rollout.given,
-            nodes: trial.rollout.nodes.clone(),
-            progress: trial.progress(),
-            next_ms: trial.next_ms(),
-            waits: trial.waits.clone(),
+        let status = self.trial.as_ref().map(|wave| RolloutStatus {
+            spec: wave.rollout.given,
+            nodes: wave.rollout.nodes.clone(),
+            progress: wave.progress(),
+            next_ms: wave.next_ms(),
+            waits: wave.waits.clone(),
         });
         self.rollouts.status.send_replace(status);
     }
@@ -258,14 +261,14 @@ impl Wave {
         self.canary.progress(self.began.elapsed())
     }
 
-    /// Whether `stored` is still this trial. Its end may be another one by now.
+    /// Returns whether `stored` is still the rollout of this wave. Its deadline may have changed.
     fn goes_on_as(&self, stored: &Rollout) -> bool {
-        let is_paused = self.progress().suspension.is_some() && self.action.is_none();
-        // Nodes that are named meanwhile are those of another beginning.
-        is_same(stored, &self.rollout) && (!is_paused || stored.nodes.is_empty())
+        let is_suspended = self.progress().suspension.is_some() && self.action.is_none();
+        // If a suspended rollout has nodes again, it has been restarted.
+        is_same(stored, &self.rollout) && (!is_suspended || stored.nodes.is_empty())
     }
 
-    /// With the end and the words that `stored` has.
+    /// Adopts the deadline and other metadata of `stored`, unless it is suspended.
     fn renewed(mut self, stored: Arc<Rollout>) -> Self {
         if !stored.nodes.is_empty() {
             self.rollout = stored;
@@ -274,10 +277,11 @@ impl Wave {
     }
 }
 
-/// Whether both are the same text on the same nodes, or on none for the moment. Edits may have changed it since.
-fn is_same(stored: &Rollout, trial: &Rollout) -> bool {
-    let is_named = stored.nodes == trial.nodes || stored.nodes.is_empty();
-    stored.given == trial.given && is_named
+/// Returns whether `stored` has the same candidate as `expected`, ignoring later edits, and either the same nodes or
+/// none.
+fn is_same(stored: &Rollout, expected: &Rollout) -> bool {
+    let has_same_nodes = stored.nodes == expected.nodes || stored.nodes.is_empty();
+    stored.given == expected.given && has_same_nodes
 }
 
 impl LeaderTask for RolloutController {
@@ -302,11 +306,11 @@ impl LeaderTask for RolloutController {
     }
 
     async fn lead(&mut self, _: Term, _: &View) -> Outcome {
-        let watched = self.watch().await;
+        let result = self.watch().await;
         self.count();
         self.show();
-        match watched {
-            // `NoRollout` means that a user has ended the rollout meanwhile.
+        match result {
+            // `NoRollout` means that a user has ended the rollout in the meantime.
             Ok(()) | Err(Failure::NoRollout) => Outcome::Done,
             Err(Failure::NoLeader { .. }) => Outcome::Inert("another node has become the leader"),
             Err(error) => Outcome::Failed(with_causes(&error)),

@@ -15,11 +15,11 @@ use hafleet_state::NoPart;
 
 use crate::rollout::Rollouts;
 
-/// The most canaries, and the most peers, that are polled.
+/// The maximum number of canaries that are polled, and likewise of peers.
 const MAX_NODES: usize = 10;
 pub(super) const TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) const INTERVAL: Duration = Duration::from_secs(1);
-/// Writing its statistics delays HAProxy's requests, so the interval doubles with more rows than this.
+/// The row count above which the interval doubles, because generating statistics delays HAProxy's requests.
 const MANY_ROWS: usize = 1_000;
 
 /// The nodes that are polled during one wave.
@@ -32,7 +32,8 @@ pub(super) struct Poll {
 }
 
 impl Poll {
-    /// Selects among `canaries`, best first, and among the other nodes. Peers in the canaries' zones are preferred if there are two.
+    /// Selects the nodes to poll from `canaries`, which are ordered best first, and from the other nodes. Peers in the
+    /// canaries' zones are preferred if there are at least two.
     pub(super) fn new(
         view: &View,
         canaries: &[NodeId],
@@ -46,25 +47,25 @@ impl Poll {
             report.own_configuration.is_none() && !report.is_witness && !is_excluded
         });
         let peers: Vec<_> = peers.map(|member| &member.report).collect();
-        let near: Vec<_> = peers
+        let same_zone: Vec<_> = peers
             .iter()
             .copied()
-            .filter(|one| zones.contains(&one.zone))
+            .filter(|report| zones.contains(&report.zone))
             .collect();
-        let peers = if near.len() >= 2 { near } else { peers };
+        let peers = if same_zone.len() >= 2 { same_zone } else { peers };
         Self {
             canaries: canaries.iter().take(MAX_NODES).cloned().collect(),
             peers: peers
                 .iter()
                 .take(MAX_NODES)
-                .map(|one| one.id.clone())
+                .map(|report| report.id.clone())
                 .collect(),
             interval: INTERVAL,
             all_ran: false,
         }
     }
 
-    /// Returns whether the last canary has begun to run `rollout` since the previous poll.
+    /// Returns whether the last canary has started running `rollout` since the previous poll.
     pub(super) fn has_started(&self, view: &View, rollout: &Rollout) -> bool {
         !self.all_ran && self.all_run(view, rollout)
     }
@@ -78,7 +79,7 @@ impl Poll {
         rollouts: &Rollouts,
         rollout: &Rollout,
     ) -> BTreeMap<NodeId, Observation> {
-        let wanted = Wanted {
+        let request = Wanted {
             table: Some(Selection {
                 kinds: Sample::KINDS.into(),
                 columns: Columns::Some(Sample::columns().map(str::to_owned).collect()),
@@ -86,11 +87,11 @@ impl Poll {
             }),
             ..process_only()
         };
-        // A node that switches during the poll may have answered with the counters of the old spec.
+        // Read the view first: a node that switches during the poll may respond with the counters of the old spec.
         let view = rollouts.fleet.view();
         let nodes = || self.canaries.iter().chain(&self.peers);
         let parts =
-            join_all(nodes().map(|node| rollouts.statistics.query(node, &wanted, TIMEOUT))).await;
+            join_all(nodes().map(|node| rollouts.statistics.query(node, &request, TIMEOUT))).await;
         let tables = parts
             .iter()
             .flatten()
@@ -111,7 +112,7 @@ impl Poll {
     }
 }
 
-/// Asks only for the ID of HAProxy's process.
+/// Returns a request for only HAProxy's process ID.
 pub(super) fn process_only() -> Wanted {
     Wanted {
         info: Columns::Some(["Pid".to_owned()].into()),
@@ -141,14 +142,14 @@ pub(super) fn observation(
 }
 
 fn runs_candidate(member: Option<&Member>, rollout: &Rollout) -> bool {
-    let tries = member.and_then(|member| member.report.tries);
-    tries.is_some_and(|tries| tries.runs && rollout.makes(tries.spec))
+    let canary = member.and_then(|member| member.report.tries);
+    canary.is_some_and(|canary| canary.runs && rollout.makes(canary.spec))
 }
 
 /// Returns the error with which the node's HAProxy rejects the candidate.
 fn rejection(member: Option<&Member>, rollout: &Rollout) -> Option<String> {
     let report = &member?.report;
-    let tries = report.tries.filter(|tries| rollout.makes(tries.spec))?;
-    let own = report.own_configuration.as_ref()?;
-    own.error.clone().filter(|_| !tries.runs)
+    let canary = report.tries.filter(|canary| rollout.makes(canary.spec))?;
+    let local_config = report.own_configuration.as_ref()?;
+    local_config.error.clone().filter(|_| !canary.runs)
 }

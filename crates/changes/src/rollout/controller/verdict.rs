@@ -15,7 +15,7 @@ use super::last_wave::LastWave;
 use super::{Blame, RolloutController, Wave, is_same};
 use crate::rollout::waves::Advance;
 
-/// How long a canary that was started by hand is analysed at least.
+/// The minimum time for which a manual canary is analysed.
 const MANUAL_SETTLE: Duration = Duration::from_secs(60);
 
 /// Returns the parameters with which `rollout` is analysed.
@@ -50,31 +50,31 @@ impl RolloutController {
 
     /// Advances or pauses `rollout` once its wave has a verdict.
     pub(super) async fn conclude(&mut self, rollout: &Arc<Rollout>) -> Result<(), Failure> {
-        let (Some(plan), Some(trial)) = (&rollout.plan, &mut self.trial) else {
+        let (Some(plan), Some(wave)) = (&rollout.plan, &mut self.trial) else {
             return Ok(());
         };
-        let progress = trial.progress();
-        trial.waits.clear();
+        let progress = wave.progress();
+        wave.waits.clear();
         if plan.paused.is_some() || progress.suspension.is_some() {
             return Ok(());
         }
         let conclusion = match progress.assessment {
             Assessment::Done(conclusion) => conclusion,
             Assessment::Pending(reason) => {
-                trial.waits = reason;
+                wave.waits = reason;
                 return Ok(());
             }
         };
         let critical = self.rollouts.problems.critical();
         let critical: Vec<_> = critical.difference(&plan.known).cloned().collect();
-        // A stored conclusion means that the wave has paused for it once, and an admin has resumed it.
+        // A stored conclusion means that the wave has already paused for it, and an admin has resumed the rollout.
         let needs_approval = conclusion.verdict != Verdict::Passed
             && plan.rules.then == Then::Pause
             && plan.conclusion.is_none();
         let (reason, conclusion) = if !critical.is_empty() {
             let reason = format!("there are new critical problems: {}", critical.join(", "));
             if progress.elapsed < rules(rollout).patience {
-                trial.waits = reason;
+                wave.waits = reason;
                 return Ok(());
             }
             (reason, plan.conclusion.clone())
@@ -103,7 +103,7 @@ impl RolloutController {
         self.change(rollout, &reason, pause).await
     }
 
-    /// Begins the next wave, after one that ended with `conclusion`.
+    /// Starts the next wave. `conclusion` is the verdict of the previous wave.
     pub(super) async fn advance(
         &mut self,
         rollout: &Arc<Rollout>,
@@ -116,8 +116,8 @@ impl RolloutController {
             .rollouts
             .advance(rollout, Advance::NextWave, intent)
             .await;
-        if let Err(Failure::InvalidSpec(findings)) = &advanced {
-            let reason = format!("the spec is no longer valid: {findings}");
+        if let Err(Failure::InvalidSpec(diagnostics)) = &advanced {
+            let reason = format!("the spec is no longer valid: {diagnostics}");
             return self.roll_back(rollout, &reason, Blame::Candidate).await;
         }
         advanced?;
@@ -135,14 +135,14 @@ impl RolloutController {
         comment: &str,
         change: impl Fn(&mut Rollout),
     ) -> Result<(), Failure> {
-        let is_meant = |stored: &Rollout| match is_same(stored, rollout) {
+        let verify = |stored: &Rollout| match is_same(stored, rollout) {
             true => Ok(()),
             false => Err(Failure::NoRollout),
         };
         let (rollouts, author) = (&self.rollouts, self.author());
         rollouts
             .store
-            .change_rollout(&author, comment, is_meant, change)
+            .change_rollout(&author, comment, verify, change)
             .await
             .map(drop)
     }
@@ -156,13 +156,13 @@ impl Wave {
         self.progress().remaining
     }
 
-    /// Returns when the next wave can begin, in milliseconds since 1970.
+    /// Returns the earliest start of the next wave, in Unix milliseconds.
     pub(super) fn next_ms(&self) -> Option<i64> {
         let remaining = i64::try_from(self.remaining()?.as_millis()).ok()?;
         Some(now_ms().saturating_add(remaining))
     }
 
-    /// Returns the time until the next poll. One poll falls on the end of `settle`.
+    /// Returns the time until the next poll, shortened so that a poll coincides with the end of `settle`.
     pub(super) fn interval(&self) -> Duration {
         let remaining = self.remaining().filter(|remaining| !remaining.is_zero());
         remaining.map_or(self.poll.interval, |remaining| {
