@@ -95,7 +95,7 @@ impl ClockLoop {
             return;
         }
         if let Some(ClockOffset { leader, ahead_s }) = &offset {
-            tracing::warn!(%leader, ahead_s, "this node's clock and the leader's are apart");
+            tracing::warn!(%leader, ahead_s, "clock skew between this node and the leader");
         }
         self.published.clone_from(&offset);
         self.fleet.cluster.report(|report| report.clock = offset);
@@ -130,20 +130,20 @@ impl Reconcile for ClockLoop {
                 self.publish(ClockOffset::notable(leader, ahead_ms / 1_000));
                 Outcome::Done
             }),
-            None => Ok(Outcome::Inert("nobody leads with whom to compare clocks")),
+            None => Ok(Outcome::Inert("no leader to compare clocks with")),
         };
         if let Err(error) = self.note() {
-            return Outcome::Failed(format!("the time left of overrides is not noted: {error}"));
+            return Outcome::Failed(format!("cannot save the expiry clocks of overrides and blocks: {error}"));
         }
         compared.unwrap_or_else(|reason| {
-            tracing::debug!(reason, "the leader's clock is not known");
-            Outcome::later(RETRY, "the leader has not told its time yet")
+            tracing::debug!(reason, "cannot query the leader's clock");
+            Outcome::later(RETRY, "waiting for the leader's time")
         })
     }
 
     async fn end(&mut self) {
         if let Err(error) = self.note() {
-            tracing::warn!(%error, "the time left of overrides is not noted");
+            tracing::warn!(%error, "cannot save the expiry clocks of overrides and blocks");
         }
     }
 }
@@ -161,13 +161,13 @@ async fn ask(channel: Channel) -> Result<i64, String> {
     };
     let date = headers.get(header::DATE.as_str());
     let date = date.and_then(|date| date.to_str().ok());
-    let date = date.ok_or_else(|| problem.unwrap_or("its answer has no date").to_owned())?;
+    let date = date.ok_or_else(|| problem.unwrap_or("the response has no Date header").to_owned())?;
     if begun.elapsed() > ANSWER_TIMEOUT {
-        return Err("its answer was late".to_owned());
+        return Err("the response was too slow to compare clocks".to_owned());
     }
     let date = DateTimeParser::new().parse_timestamp(date);
     date.map(Timestamp::as_millisecond)
-        .map_err(|error| format!("the date of its answer: {error}"))
+        .map_err(|error| format!("invalid Date header: {error}"))
 }
 
 /// Dates an answer. The server would do so as well, and goes on with the old time for a while when its clock is set back.

@@ -81,7 +81,7 @@ impl<T: LeaderTask> Reconcile for LeaderLoop<T> {
         let view = Arc::clone(&self.view.borrow());
         self.term = term_led(&view);
         self.task.observe(&view);
-        let term = self.term.ok_or("another node leads, or none");
+        let term = self.term.ok_or("this node is not the leader");
         let term = term.and_then(|term| self.task.obstacle(&view).map_or(Ok(term), Err));
         match (term, T::CATCH_UP) {
             (Err(reason), _) => {
@@ -90,7 +90,7 @@ impl<T: LeaderTask> Reconcile for LeaderLoop<T> {
             }
             // With an outdated spec, the task would remove what the newer one has added.
             (Ok(_), Some(delay)) if self.is_behind(&view) => {
-                Outcome::later(delay, "another node has a newer spec, which is on its way")
+                Outcome::later(delay, "waiting for a newer spec from another node")
             }
             (Ok(term), _) => self.task.lead(term, &view).await,
         }

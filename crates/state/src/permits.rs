@@ -78,7 +78,7 @@ impl Permits {
         let own = self.of(caller);
         let busy = || {
             Failure::Busy(format!(
-                "other {} are under way on this node, and yours was not begun; try again in a moment",
+                "this node is busy with other {}, so the request was not started; try again in a moment",
                 self.work
             ))
         };

@@ -72,10 +72,10 @@ impl SealingLoop {
         self.clean = None;
         let view = Arc::clone(&self.view.borrow());
         if !view.leadership.is_leader() {
-            return Outcome::Inert("the leader seals what is not sealed");
+            return Outcome::Inert("only the leader encrypts secrets");
         }
         if !can_all_read(&view) {
-            return Outcome::Inert("a live node is of a version that cannot read sealed secrets");
+            return Outcome::Inert("a live node runs a version that cannot read sealed secrets");
         }
         let _turn = self.fleet.secrets.replicated.lock().await;
         let Some(current) = self.fleet.secrets.document() else {
@@ -84,7 +84,7 @@ impl SealingLoop {
         match self.write_sealed(&current, &view).await {
             Ok(()) => Outcome::Done,
             Err(Unsealed::Write(WriteError::NotLeader { .. } | WriteError::Overtaken)) => {
-                Outcome::Inert("another node has begun to lead")
+                Outcome::Inert("another node has become leader")
             }
             Err(error) => Outcome::Failed(with_causes(&error)),
         }
@@ -100,13 +100,13 @@ impl SealingLoop {
             body: sealed.text.as_str().into(),
             expect: Expect::Revision(current.revision()),
             author: format!("{} (sealing)", self.fleet.node),
-            comment: "sealed: only nodes of the fleet can read it from now on".to_owned(),
+            comment: "sealed: encrypted for the fleet's nodes".to_owned(),
             force: false,
             texts: Texts::default(),
         });
         let written = written.await?;
         let revision = written.header.stamp.revision;
-        tracing::info!(%revision, key = ?sealed.key, "the fleet's secrets are sealed");
+        tracing::info!(%revision, key = ?sealed.key, "encrypted the fleet's secrets");
         Ok(())
     }
 
@@ -143,13 +143,13 @@ impl SealingLoop {
                 if erased.bodies > 0 {
                     tracing::info!(
                         revisions = erased.bodies,
-                        "what was stored before it was sealed is erased"
+                        "erased plaintext revisions of the secrets"
                     );
                 }
                 if erased.more_may_come {
                     return Outcome::later(
                         FETCHING,
-                        "earlier revisions are on their way, and may not be sealed",
+                        "still fetching earlier revisions, which may be plaintext",
                     );
                 }
                 self.clean = Some(conflicts);
@@ -212,6 +212,6 @@ fn lacking(document: &Document) -> String {
         .as_ref()
         .map_or_else(|_| String::new(), KeyId::to_string);
     format!(
-        "the fleet's secrets are sealed under key {key}, which this node does not have, and no live node gives it"
+        "the fleet's secrets are sealed under key {key}, which this node does not have and no live node provides"
     )
 }

@@ -182,7 +182,7 @@ impl Vault {
             match key.parse() {
                 Ok(recipient) => Some((member.report.id.clone(), recipient)),
                 Err(error) => {
-                    tracing::warn!(node = %member.report.id, %error, "nothing can be sealed to this node");
+                    tracing::warn!(node = %member.report.id, %error, "invalid sealing key; cannot encrypt secrets for this node");
                     None
                 }
             }
@@ -204,7 +204,7 @@ impl Vault {
             }
             Ok(false) => false,
             Err(error) => {
-                tracing::warn!(key = %id, %error, "a fleet key cannot be taken");
+                tracing::warn!(key = %id, %error, "cannot import a fleet key");
                 false
             }
         }

@@ -132,7 +132,7 @@ fn nothing_is_sealed_that_a_live_node_could_not_read() {
     let sealed = vault.body(&with_issuer, Some(&open), KeyChoice::Same, &old);
     assert!(
         sealed.unwrap().key.is_some(),
-        "the issuer's key is never open"
+        "the intermediate CA's key must never be stored in plaintext"
     );
 
     // Once it is sealed, it is never opened again, whoever joins.

@@ -145,10 +145,10 @@ pub fn majority(known: usize) -> usize {
 /// What a node that does not lead is, in words.
 pub fn describe_role(role: &Role) -> String {
     match role {
-        Role::Leader(term) => format!("this node leads term {term}"),
-        Role::Follower(leader, term) => format!("{leader} leads term {term}"),
-        Role::Settling { reason } => format!("nobody leads yet: {reason}"),
-        Role::Unfit { reason } => format!("nobody leads, and this node cannot: {reason}"),
+        Role::Leader(term) => format!("this node is the leader in term {term}"),
+        Role::Follower(leader, term) => format!("{leader} is the leader in term {term}"),
+        Role::Settling { reason } => format!("no leader yet: {reason}"),
+        Role::Unfit { reason } => format!("no leader, and this node is ineligible: {reason}"),
     }
 }
 

@@ -100,7 +100,7 @@ impl Peer {
             let answer = peer.admin.plan_spec(question(message));
             let answer = answer.await.map_err(|status| words(&status))?.into_inner();
             let plan = answer.nodes.into_iter().next();
-            plan.ok_or_else(|| "it says nothing".to_owned())
+            plan.ok_or_else(|| "the node returned no plan".to_owned())
         };
         let plan = asked.await.unwrap_or_else(|error| v1::NodePlan {
             error,
@@ -212,7 +212,7 @@ impl Peer {
             .await;
         let answer = answer.map_err(|status| match status.code() {
             tonic::Code::Unimplemented => {
-                "its agent is of an earlier version, which blocks nobody: upgrade it".to_owned()
+                "the agent is too old to enforce the blocklist; upgrade it".to_owned()
             }
             _ => words(&status),
         });

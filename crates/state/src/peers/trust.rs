@@ -31,7 +31,7 @@ impl Peer {
         let request = v1::FetchAdmissionsRequest {};
         match peer.admin.fetch_admissions(request).await {
             Err(status) if status.code() == Code::Unimplemented => Err(format!(
-                "{node}: agents before 0.4.0 do not record whom they certify"
+                "{node}: agents before 0.4.0 do not record the certificates that they issue"
             )),
             response => peer.said(response).map(|list| list.admissions),
         }
