@@ -1,7 +1,7 @@
 //! Optional integrations, which the CLI crate selects with Cargo features.
 //!
-//! A binary without an integration rejects specs that need it, and is unfit to lead a fleet that has such a spec. It still serves as
-//! a follower, because only the leader calls EC2.
+//! A binary without an integration rejects specs that need it, and is ineligible to lead a fleet that has such a spec.
+//! It still serves as a follower, because only the leader calls EC2.
 
 use hafleet_aws::EC2_DISABLED;
 use hafleet_aws::{ConnectEc2, DisabledEc2};
@@ -22,7 +22,7 @@ impl Features {
         self.ec2.unwrap_or(DisabledEc2::connect)
     }
 
-    /// Returns whether no integration is missing.
+    /// Returns whether the binary has all integrations.
     pub fn is_complete(self) -> bool {
         self.ec2.is_some()
     }
@@ -35,13 +35,13 @@ impl Features {
         if self.is_complete() {
             return Ok(());
         }
-        let findings: Vec<_> = ec2_fields(&loaded.spec)
+        let diagnostics: Vec<_> = ec2_fields(&loaded.spec)
             .into_iter()
             .map(|path| loaded.locate(Finding::new(path, format!("needs EC2, but {EC2_DISABLED}"))))
             .collect();
-        match findings.is_empty() {
+        match diagnostics.is_empty() {
             true => Ok(()),
-            false => Err(Findings(findings)),
+            false => Err(Findings(diagnostics)),
         }
     }
 }
@@ -98,10 +98,10 @@ load_balancers:
 ",
         )
         .unwrap();
-        let Findings(findings) = WITHOUT_EC2.check(&loaded).unwrap_err();
-        let located: Vec<_> = findings
+        let Findings(diagnostics) = WITHOUT_EC2.check(&loaded).unwrap_err();
+        let locations: Vec<_> = diagnostics
             .iter()
-            .map(|finding| (finding.path.as_str(), finding.line))
+            .map(|diagnostic| (diagnostic.path.as_str(), diagnostic.line))
             .collect();
         let expected = [
             ("backends[0].sources[1].ec2", Some(5)),
@@ -109,11 +109,11 @@ load_balancers:
             ("load_balancers[0].instances", Some(10)),
             ("load_balancers[0].auto_scaling_group", Some(11)),
         ];
-        assert_eq!(located, expected);
-        let full = Features {
+        assert_eq!(locations, expected);
+        let with_ec2 = Features {
             ec2: Some(DisabledEc2::connect),
         };
-        assert!(full.check(&loaded).is_ok());
+        assert!(with_ec2.check(&loaded).is_ok());
     }
 
     #[test]

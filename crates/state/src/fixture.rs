@@ -1,4 +1,4 @@
-//! A cluster of one node with a real store, for tests. The crates above include this file.
+//! A single-node cluster with a real store, for tests. Dependent crates also include this file.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -17,11 +17,11 @@ pub(crate) async fn start_cluster(directory: &Path) -> Cluster {
     let (fleet, id) = (FleetName::new("test").unwrap(), NodeId::new("n1").unwrap());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let authority = Authority::create(fleet.clone()).unwrap();
+    let root_ca = Authority::create(fleet.clone()).unwrap();
     let request = IssueRequest::node(id.clone(), vec![address.ip()]);
-    let issued = authority.issue(&request).unwrap();
+    let issued = root_ca.issue(&request).unwrap();
     let pem = [
-        authority.certificate_pem(),
+        root_ca.certificate_pem(),
         &issued.certificate_pem,
         &issued.key_pem,
     ];
@@ -42,8 +42,8 @@ pub(crate) async fn start_cluster(directory: &Path) -> Cluster {
             .serve_with_incoming(incoming),
     );
     let mut view = cluster.view();
-    let leads = view.wait_for(|view| view.leadership.is_leader());
-    tokio::time::timeout(DEADLINE, leads)
+    let elected = view.wait_for(|view| view.leadership.is_leader());
+    tokio::time::timeout(DEADLINE, elected)
         .await
         .unwrap()
         .unwrap();

@@ -1,4 +1,4 @@
-//! The driver of control loops that work only on the leader.
+//! Control loops that are active only on the leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,11 +12,11 @@ use crate::fleet::Fleet;
 use crate::reconcile::Outcome;
 use crate::reconcile::{Activation, Reconcile, watch_for};
 
-/// A control loop that works only while this node leads. [`LeaderLoop`] runs it on every node.
+/// A control loop that is active only while this node is the leader. [`LeaderLoop`] runs it on every node.
 pub trait LeaderTask: Send {
-    /// Its name in the log and in metrics.
+    /// The task's name in logs and metrics.
     const NAME: &'static str;
-    /// The delay of a round while a peer has a newer spec, or `None` if an outdated spec does no harm.
+    /// How long to defer a round while a peer has a newer spec, or `None` if the task can safely use an outdated spec.
     const CATCH_UP: Option<Duration> = Some(Duration::from_millis(200));
 
     /// Resolves when an input other than leadership has changed. Must be cancel-safe.
@@ -47,7 +47,6 @@ pub struct LeaderLoop<T> {
 }
 
 impl<T: LeaderTask> LeaderLoop<T> {
-    /// Wraps `task`.
     pub fn new(fleet: &Fleet, task: T) -> Self {
         Self {
             task,
@@ -57,12 +56,12 @@ impl<T: LeaderTask> LeaderLoop<T> {
         }
     }
 
-    /// Returns whether a live node has a newer spec than this one.
+    /// Returns whether a live node has a newer spec than this node.
     fn is_behind(&self, view: &View) -> bool {
-        let held = view
+        let revisions = view
             .live()
             .filter_map(|member| member.report.held.get(&DocumentKind::Spec));
-        held.max().copied() > self.specs.document().map(|own| own.stamp())
+        revisions.max().copied() > self.specs.document().map(|local| local.stamp())
     }
 }
 
@@ -101,7 +100,7 @@ impl<T: LeaderTask> Reconcile for LeaderLoop<T> {
     }
 }
 
-/// The term that this node leads; none where it does not.
+/// Returns the current term if this node is the leader.
 pub fn term_led(view: &View) -> Option<Term> {
     match view.leadership.role {
         Role::Leader(term) => Some(term),

@@ -1,10 +1,13 @@
 //! The fleet's replicated state as one agent sees it, and the mechanisms that all of its features share.
 //!
-//! - [`Fleet`]: the documents, the members, and the capability check for mixed-version fleets.
-//! - [`Replicated`]: cached reads and compare-and-swap updates of one document. [`Written`]: the result, as the API reports it.
-//! - [`Reconcile`]: a control loop. [`LeaderTask`]: one that works only on the leader.
-//! - [`Peer`]: calls to other agents. [`Permits`]: limits on expensive calls.
-//! - [`Vault`] and [`sealing`]: encryption of the secrets. [`clocks`]: clock skew. [`Traces`]: the timing of each change.
+//! - [`Fleet`] is the entry point. It gives access to the documents and members, and checks capabilities in
+//!   mixed-version fleets.
+//! - [`Replicated`] provides cached reads and compare-and-swap updates of one document. The API reports a write as a
+//!   [`WriteResult`].
+//! - [`Reconcile`] is a control loop, and [`LeaderTask`] is a control loop that is active only on the leader.
+//! - [`Peer`] is a client for other agents, and [`Permits`] limits the concurrency of expensive requests.
+//! - [`Vault`] and [`sealing`] encrypt the fleet's secrets.
+//! - [`clocks`] measures clock skew, and [`Traces`] records the timing of each spec change.
 #![cfg_attr(
     test,
     allow(

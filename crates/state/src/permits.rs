@@ -1,5 +1,7 @@
-//! Turns for what callers have this agent compute. Few run at once, and one of each caller, so that what somebody asks for holds up
-//! neither the agent nor the others for long.
+//! Concurrency limits for expensive requests.
+//!
+//! Only a few requests run concurrently, and at most one per caller, so that no caller can stall the agent or starve
+//! other callers.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,43 +14,44 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-/// How long somebody waits for a turn.
+/// The maximum wait for a permit.
 const WAIT: Duration = Duration::from_secs(5);
 /// The time limit for parsing a proposed spec. The largest valid one takes a few seconds.
 const PARSE_DEADLINE: Duration = Duration::from_secs(25);
-/// So many calls of one caller may wait: each has in memory what it is about.
+/// The maximum number of queued requests per caller. Each one holds its payload in memory.
 const MAX_WAITING: usize = 64;
-/// Above so many callers, those who want nothing now are forgotten.
+/// The number of tracked callers above which idle ones are evicted.
 const MAX_CALLERS: usize = 1_000;
 
-/// The turns of one kind of work. Clones are the same.
+/// A concurrency limiter for one kind of work. Clones share the permits.
 #[derive(Clone)]
 pub struct Permits {
-    /// What is done, as a subject in the plural.
+    /// A plural noun for the work, used in error messages.
     work: &'static str,
     all: Arc<Semaphore>,
     own: Arc<Mutex<HashMap<Identity, Arc<Semaphore>>>>,
 }
 
-/// A turn. It is over when the last clone is dropped.
+/// Permission to run one request. It is released when the last clone is dropped.
 #[derive(Clone)]
 pub struct Permit {
     _permits: Arc<[OwnedSemaphorePermit; 2]>,
 }
 
-/// Runs `parse` on a blocking thread, and gives up after [`PARSE_DEADLINE`].
+/// Runs `parse` on a blocking thread, and gives up after [`PARSE_TIMEOUT`].
 ///
-/// The thread cannot be interrupted. It holds `turn` until it finishes, so a caller cannot pile up threads by retrying or hanging up.
+/// The thread cannot be interrupted. It holds `permit` until it finishes, so a caller cannot pile up threads by
+/// retrying or disconnecting.
 #[expect(
     clippy::disallowed_methods,
     reason = "a spec is limited in size, and parsing it takes linear time"
 )]
 pub async fn within_deadline<T: Send + 'static>(
-    turn: Option<Permit>,
+    permit: Option<Permit>,
     parse: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Failure> {
     let parsing = tokio::task::spawn_blocking(move || {
-        let _turn = turn;
+        let _permit = permit;
         parse()
     });
     let parsed = timeout(PARSE_DEADLINE, parsing).await.map_err(|_| {
@@ -61,7 +64,7 @@ pub async fn within_deadline<T: Send + 'static>(
 }
 
 impl Permits {
-    /// `count` at once for `work`.
+    /// Creates a limiter that allows `count` concurrent requests.
     pub fn new(count: usize, work: &'static str) -> Self {
         Self {
             work,
@@ -70,32 +73,32 @@ impl Permits {
         }
     }
 
-    /// A turn for `caller`, as soon as there is one.
+    /// Waits for a permit for `caller`.
     ///
     /// # Errors
-    /// [`Failure::Busy`] when there is none for some seconds, or too much of the caller's waits already.
+    /// Returns [`Failure::Busy`] after [`ACQUIRE_TIMEOUT`], or if the caller already has too many queued requests.
     pub async fn take(&self, caller: &Identity) -> Result<Permit, Failure> {
-        let own = self.of(caller);
+        let per_caller = self.of(caller);
         let busy = || {
             Failure::Busy(format!(
                 "this node is busy with other {}, so the request was not started; try again in a moment",
                 self.work
             ))
         };
-        if Arc::strong_count(&own) > MAX_WAITING {
+        if Arc::strong_count(&per_caller) > MAX_WAITING {
             return Err(busy());
         }
-        let common = Arc::clone(&self.all);
-        // One's own first: whoever asks for much at once waits for himself, and does not stand in the way of others.
-        let both = async {
-            let own = own.acquire_owned().await.ok()?;
-            let common = common.acquire_owned().await.ok()?;
+        let global = Arc::clone(&self.all);
+        // Acquire the per-caller permit first, so that a burst from one caller does not fill the global queue.
+        let acquire_both = async {
+            let per_caller = per_caller.acquire_owned().await.ok()?;
+            let global = global.acquire_owned().await.ok()?;
             Some(Permit {
-                _permits: Arc::new([own, common]),
+                _permits: Arc::new([per_caller, global]),
             })
         };
-        let taken = timeout(WAIT, both).await.ok().flatten();
-        taken.ok_or_else(busy)
+        let permit = timeout(WAIT, acquire_both).await.ok().flatten();
+        permit.ok_or_else(busy)
     }
 
     /// Returns a permit to validate a spec for `caller`. A caller who may apply specs needs none.
@@ -107,12 +110,12 @@ impl Permits {
     }
 
     fn of(&self, caller: &Identity) -> Arc<Semaphore> {
-        let mut own = self.own.lock();
-        if own.len() > MAX_CALLERS {
-            own.retain(|_, one| Arc::strong_count(one) > 1);
+        let mut semaphores = self.own.lock();
+        if semaphores.len() > MAX_CALLERS {
+            semaphores.retain(|_, semaphore| Arc::strong_count(semaphore) > 1);
         }
-        let one = own.entry(caller.clone());
-        Arc::clone(one.or_insert_with(|| Arc::new(Semaphore::new(1))))
+        let entry = semaphores.entry(caller.clone());
+        Arc::clone(entry.or_insert_with(|| Arc::new(Semaphore::new(1))))
     }
 }
 
@@ -134,17 +137,17 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_gets_no_turn_waits_a_little_and_may_try_again() {
-        let turns = Permits::new(1, "checks");
-        let first = turns.take(&viewer("ada")).await.unwrap();
+    async fn acquire_times_out_and_can_be_retried() {
+        let permits = Permits::new(1, "checks");
+        let first = permits.take(&viewer("ada")).await.unwrap();
         let bob = viewer("bob");
-        let refused = turns.take(&bob).await.err().unwrap();
-        let words = refused.to_string();
+        let error = permits.take(&bob).await.err().unwrap();
+        let message = error.to_string();
         assert!(
-            words.contains("other checks") && words.contains("try again"),
-            "{words}"
+            message.contains("other checks") && message.contains("try again"),
+            "{message}"
         );
-        let (second, ()) = tokio::join!(turns.take(&bob), async {
+        let (second, ()) = tokio::join!(permits.take(&bob), async {
             tokio::time::sleep(WAIT / 2).await;
             drop(first);
         });
@@ -152,33 +155,33 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn overdue_parse_is_abandoned_but_keeps_its_turn() {
-        let turns = Permits::new(2, "checks");
-        let turn = turns.take(&viewer("ada")).await.unwrap();
+    async fn timed_out_parse_keeps_its_permit() {
+        let permits = Permits::new(2, "checks");
+        let permit = permits.take(&viewer("ada")).await.unwrap();
         let (finish, finished) = std::sync::mpsc::channel::<()>();
-        let parse = within_deadline(Some(turn), move || finished.recv());
+        let parse = within_deadline(Some(permit), move || finished.recv());
         // The paused clock does not advance by itself while a blocking task runs.
         let (result, ()) = tokio::join!(biased; parse, tokio::time::advance(PARSE_DEADLINE));
         assert!(result.unwrap_err().to_string().contains("limit of 25 s"));
-        assert_eq!(turns.of(&viewer("ada")).available_permits(), 0);
+        assert_eq!(permits.of(&viewer("ada")).available_permits(), 0);
         drop(finish);
-        assert!(turns.take(&viewer("ada")).await.is_ok());
+        assert!(permits.take(&viewer("ada")).await.is_ok());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn one_who_asks_for_much_at_once_takes_no_turn_of_others() {
-        let turns = Permits::new(2, "checks");
+    async fn burst_from_one_caller_does_not_delay_others() {
+        let permits = Permits::new(2, "checks");
         let (ada, bob) = (viewer("ada"), viewer("bob"));
-        let _running = turns.take(&ada).await.unwrap();
-        let more: Vec<_> = (0..2 * MAX_WAITING).map(|_| turns.take(&ada)).collect();
-        let more = futures_util::future::join_all(more);
-        let (more, others) = tokio::join!(more, async {
+        let _running = permits.take(&ada).await.unwrap();
+        let burst: Vec<_> = (0..2 * MAX_WAITING).map(|_| permits.take(&ada)).collect();
+        let burst = futures_util::future::join_all(burst);
+        let (burst, bob_served_immediately) = tokio::join!(burst, async {
             tokio::time::sleep(WAIT / 2).await;
             let begun = tokio::time::Instant::now();
-            let turn = turns.take(&bob).await;
+            let turn = permits.take(&bob).await;
             turn.is_ok() && begun.elapsed().is_zero()
         });
-        assert!(others);
-        assert!(more.iter().all(Result::is_err));
+        assert!(bob_served_immediately);
+        assert!(burst.iter().all(Result::is_err));
     }
 }

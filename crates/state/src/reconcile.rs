@@ -1,7 +1,7 @@
-//! The one shape of everything that acts: observe, plan, apply, report, again and again.
+//! Control loops, which repeatedly observe, plan, apply and report.
 //!
-//! A [`Reconcile`] knows what it watches and how to bring it to what it should be; [`run`] decides when: at once,
-//! after each change, at each tick of a timer, and after a failure with growing pauses until something changes.
+//! A [`Reconcile`] implementation watches its inputs and drives actual state toward desired state. [`run`] schedules
+//! its rounds: at startup, after each change, periodically, and with exponential backoff after a failure.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,41 +13,39 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// Why a round was begun.
+/// The event that triggered a round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Activation {
-    /// The loop has just begun.
+    /// The loop has just started.
     Start,
-    /// Something that it depends on has changed.
+    /// An input has changed.
     Change,
-    /// Time has passed since the last round.
+    /// The periodic interval has elapsed.
     Timer,
-    /// The last round failed or was deferred, and its pause is over.
+    /// The delay after a failed or deferred round has elapsed.
     Retry,
 }
 
-/// How a round went.
+/// The result of a round.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// There is nothing for it to do, and why.
+    /// The loop has nothing to do, for the given reason.
     Inert(&'static str),
-    /// All is as it should be.
+    /// Actual state matches desired state.
     Done,
-    /// It is not, and must not be yet, and why; a round follows then, or when something changes.
+    /// Work remains but must wait. The next round runs at `until`, or earlier if an input changes.
     Deferred {
-        /// The earliest time of the next round.
         until: Instant,
-        /// What is waited for.
         reason: &'static str,
     },
-    /// It is not, and why; tried again after a pause or when something changes.
+    /// The round failed with this message. It is retried after a backoff, or when an input changes.
     Failed(String),
 }
 
 impl Outcome {
-    /// Deferred for so long, and why.
-    pub fn later(pause: Duration, reason: &'static str) -> Self {
-        let until = Instant::now() + pause;
+    /// Returns an outcome that defers the next round by `delay`.
+    pub fn later(delay: Duration, reason: &'static str) -> Self {
+        let until = Instant::now() + delay;
         Self::Deferred { until, reason }
     }
 }
@@ -63,46 +61,47 @@ impl fmt::Display for Outcome {
     }
 }
 
-/// Something that can be brought to what it should be.
+/// A control loop that drives actual state toward desired state.
 pub trait Reconcile: Send {
-    /// Its name in the log.
+    /// The loop's name in logs and metrics.
     const NAME: &'static str;
 
-    /// Ends when something that it depends on has changed since the last round. Cancel-safe: a change that is not
-    /// waited for is seen by the next call. Never, unless it is said: then the timer alone begins rounds.
+    /// Resolves when an input has changed since the last round.
+    ///
+    /// Must be cancel-safe: the next call has to report a change that a cancelled call missed. The default never
+    /// resolves, so only the timer triggers rounds.
     fn changed(&mut self) -> impl Future<Output = ()> + Send {
         std::future::pending()
     }
 
-    /// One round. It runs to its end; nothing interrupts it.
+    /// Runs one round. A round is never cancelled.
     fn reconcile(&mut self, activation: Activation) -> impl Future<Output = Outcome> + Send;
 
-    /// Called once when the loop ends.
+    /// Cleans up after the last round.
     fn end(&mut self) -> impl Future<Output = ()> + Send {
         async {}
     }
 }
 
-/// Ends when `watched` has a value that `is_due`; never, where there is none and none comes any more.
-pub async fn watch_for<T>(watched: &mut watch::Receiver<T>, is_due: impl FnMut(&T) -> bool) {
-    if watched.wait_for(is_due).await.is_err() {
+/// Waits until the value in `receiver` satisfies `predicate`. Never resolves if the channel closes first.
+pub async fn watch_for<T>(receiver: &mut watch::Receiver<T>, predicate: impl FnMut(&T) -> bool) {
+    if receiver.wait_for(predicate).await.is_err() {
         std::future::pending::<()>().await;
     }
 }
 
-/// When rounds happen without a change.
+/// The timing of rounds that no change triggers.
 #[derive(Debug, Clone, Copy)]
 pub struct Pace {
-    /// Between two rounds when all is well.
+    /// The interval after a successful round.
     pub interval: Duration,
-    /// After the first failure; doubled after each further one.
+    /// The delay after the first failure, which doubles with each consecutive failure.
     pub first_pause: Duration,
-    /// The longest pause after a failure.
     pub longest_pause: Duration,
 }
 
 impl Pace {
-    /// Returns a pace with this interval, which is also the delay after a failure.
+    /// Returns a schedule with this interval, which is also the delay after a failure.
     pub const fn every_ms(interval: u64) -> Self {
         let interval = Duration::from_millis(interval);
         Self {
@@ -112,15 +111,15 @@ impl Pace {
         }
     }
 
-    /// Sets the delay after a failure, which doubles from `first` up to `max`.
-    pub const fn backoff_ms(mut self, first: u64, max: u64) -> Self {
-        self.first_pause = Duration::from_millis(first);
+    /// Sets the delay after a failure, which doubles from `initial` up to `max`.
+    pub const fn backoff_ms(mut self, initial: u64, max: u64) -> Self {
+        self.first_pause = Duration::from_millis(initial);
         self.longest_pause = Duration::from_millis(max);
         self
     }
 }
 
-/// How often a loop of this process was done, and how often it failed.
+/// The round counters of one control loop, exported as metrics.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Rounds {
     /// Rounds that did not fail.
@@ -131,20 +130,20 @@ pub struct Rounds {
 
 static ROUNDS: Mutex<BTreeMap<&str, Rounds>> = Mutex::new(BTreeMap::new());
 
-/// The rounds of all loops by their names, since the start.
+/// Returns the round counters of all loops by name, since the process started.
 pub fn rounds() -> BTreeMap<&'static str, Rounds> {
     ROUNDS.lock().clone()
 }
 
-/// Runs `subject` until `stop`.
-pub async fn run<R: Reconcile>(mut subject: R, pace: Pace, stop: CancellationToken) {
-    let mut backoff = Backoff::new(pace.first_pause, pace.longest_pause);
+/// Runs `reconciler` until `stop` is cancelled.
+pub async fn run<R: Reconcile>(mut reconciler: R, schedule: Pace, stop: CancellationToken) {
+    let mut backoff = Backoff::new(schedule.first_pause, schedule.longest_pause);
     let mut activation = Activation::Start;
-    let mut last = None;
+    let mut last_outcome = None;
     loop {
-        // Boxed, since some are large: they take memory only while they run.
-        let outcome = Box::pin(subject.reconcile(activation)).await;
-        log_change(R::NAME, &outcome, last.as_ref());
+        // Some futures are large. Boxing them means that they use memory only during a round.
+        let outcome = Box::pin(reconciler.reconcile(activation)).await;
+        log_change(R::NAME, &outcome, last_outcome.as_ref());
         match (&outcome, ROUNDS.lock().entry(R::NAME).or_default()) {
             (Outcome::Failed(_), rounds) => rounds.failed += 1,
             (_, rounds) => rounds.done += 1,
@@ -152,24 +151,24 @@ pub async fn run<R: Reconcile>(mut subject: R, pace: Pace, stop: CancellationTok
         if !matches!(outcome, Outcome::Failed(_)) {
             backoff.reset();
         }
-        let (wake, next) = match &outcome {
+        let (wake_at, next) = match &outcome {
             Outcome::Inert(_) | Outcome::Done => {
-                (Instant::now() + pace.interval, Activation::Timer)
+                (Instant::now() + schedule.interval, Activation::Timer)
             }
             Outcome::Deferred { until, .. } => (*until, Activation::Retry),
             Outcome::Failed(_) => (Instant::now() + backoff.failed(), Activation::Retry),
         };
-        last = Some(outcome);
+        last_outcome = Some(outcome);
         activation = tokio::select! {
             () = stop.cancelled() => break,
-            () = subject.changed() => Activation::Change,
-            () = tokio::time::sleep_until(wake) => next,
+            () = reconciler.changed() => Activation::Change,
+            () = tokio::time::sleep_until(wake_at) => next,
         };
         if activation == Activation::Change {
             backoff.reset();
         }
     }
-    subject.end().await;
+    reconciler.end().await;
 }
 
 fn log_change(name: &str, outcome: &Outcome, last: Option<&Outcome>) {
@@ -218,19 +217,19 @@ mod tests {
         Arc<Notify>,
         CancellationToken,
     ) {
-        let (seen, rounds) = mpsc::unbounded_channel();
+        let (sender, rounds) = mpsc::unbounded_channel();
         let (change, stop) = (Arc::new(Notify::new()), CancellationToken::new());
-        let subject = Scripted {
+        let reconciler = Scripted {
             outcomes: outcomes.into(),
             change: Arc::clone(&change),
-            seen,
+            seen: sender,
         };
-        tokio::spawn(run(subject, PACE, stop.clone()));
+        tokio::spawn(run(reconciler, PACE, stop.clone()));
         (rounds, change, stop)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn rounds_follow_the_timer_when_all_is_well() {
+    async fn successful_rounds_follow_the_timer() {
         let (mut rounds, _change, stop) = begin(vec![Outcome::Done, Outcome::Inert("no spec")]);
         let start = rounds.recv().await.unwrap();
         assert_eq!(start.0, Activation::Start);
@@ -242,15 +241,15 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_failure_is_retried_with_growing_pauses_up_to_the_longest() {
+    async fn failures_back_off_exponentially_up_to_the_maximum() {
         let failed = || Outcome::Failed("no".into());
         let (mut rounds, _change, _stop) = begin(vec![failed(), failed(), failed(), failed()]);
         let mut last = rounds.recv().await.unwrap().1;
-        for pause in [5, 10, 12, 12] {
+        for delay in [5, 10, 12, 12] {
             let (activation, at) = rounds.recv().await.unwrap();
             assert_eq!(
                 (activation, (at - last).as_secs()),
-                (Activation::Retry, pause)
+                (Activation::Retry, delay)
             );
             last = at;
         }
@@ -258,7 +257,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_deferred_round_comes_when_it_may_and_changes_before_it_are_seen() {
+    async fn deferred_round_runs_on_change_and_at_its_deadline() {
         let until = Instant::now() + Duration::from_secs(3);
         let deferred = || Outcome::Deferred {
             until,
@@ -273,7 +272,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_change_ends_every_pause() {
+    async fn change_interrupts_and_resets_the_backoff() {
         let failed = || Outcome::Failed("no".into());
         let (mut rounds, change, _stop) = begin(vec![failed(), failed()]);
         let start = rounds.recv().await.unwrap().1;

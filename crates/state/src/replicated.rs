@@ -13,14 +13,14 @@ use crate::write_result::unwritten;
 
 /// The parsed form of one kind of document.
 pub trait Content: Clone + Default {
-    /// The document that it is read from.
+    /// The kind of document that holds this content.
     const KIND: DocumentKind;
-    /// The error message for an update that lost against other writers in every attempt.
+    /// The error message for an update whose attempts all conflicted with concurrent writes.
     const CONTENDED: &'static str;
-    /// The number of attempts of an update.
+    /// The maximum number of compare-and-swap attempts per update.
     const ATTEMPTS: u32 = 10;
 
-    /// Takes in a new revision. If that is unreadable, the previous content must stay.
+    /// Loads a new revision. If the revision is unreadable, the previous content must be kept.
     fn load(&mut self, document: &Document, cluster: &Cluster);
 }
 
@@ -74,16 +74,16 @@ impl Draft {
     }
 }
 
-/// The reason why an update stored nothing.
+/// An error from an update that stored nothing.
 #[derive(Debug, thiserror::Error)]
 pub enum UpdateError {
-    /// The document is of a later version, or would exceed a limit.
+    /// The document has a newer format, or would exceed a limit.
     #[error(transparent)]
     Document(#[from] BodyError),
     /// The cluster rejected the write.
     #[error(transparent)]
     Write(#[from] WriteError),
-    /// Another writer was faster in every attempt.
+    /// Every attempt conflicted with a concurrent write.
     #[error("{0}")]
     Contended(&'static str),
 }
@@ -136,12 +136,15 @@ impl<T: Content> Replicated<T> {
         MutexGuard::map(cache, |(_, content)| content)
     }
 
-    /// Excludes this node's other holders of the lock. Updates are safe without it, but would use up each other's attempts.
+    /// Serializes updates on this node. Updates are safe without the lock, but concurrent ones would exhaust each
+    /// other's attempts.
     pub async fn lock(&self) -> tokio::sync::MutexGuard<'_, ()> {
         self.lock.lock().await
     }
 
-    /// Writes what `change` drafts from the newest revision, and starts over if another write came first. Returns `None` if `change` does.
+    /// Writes the draft that `change` derives from the newest revision, and retries after a concurrent write.
+    ///
+    /// Returns `None` without writing if `change` returns `None`.
     pub async fn update<E, F>(
         &self,
         author: Author<'_>,
@@ -194,24 +197,24 @@ mod tests {
         }
     }
 
-    /// Adds one to the number, while another writer adds ten during each of the first `rivals` attempts.
-    async fn increment(number: &Replicated<Number>, rivals: u32) -> Result<(), UpdateError> {
+    /// Adds one to the number, while another writer adds ten during each of the first `conflicts` attempts.
+    async fn increment(number: &Replicated<Number>, conflicts: u32) -> Result<(), UpdateError> {
         let mut attempts = 0;
         let updated = number.update(Author::named("ada"), |_| {
             attempts += 1;
-            let (has_rival, seen) = (attempts <= rivals, number.newest().0);
+            let (has_conflict, current) = (attempts <= conflicts, number.newest().0);
             async move {
-                if has_rival {
-                    write(&number.cluster, Number::KIND, &(seen + 10).to_string()).await;
+                if has_conflict {
+                    write(&number.cluster, Number::KIND, &(current + 10).to_string()).await;
                 }
-                Ok(Some(Draft::new((seen + 1).to_string(), String::new())))
+                Ok(Some(Draft::new((current + 1).to_string(), String::new())))
             }
         });
         updated.await.map(drop)
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn update_starts_over_after_a_concurrent_write() {
+    async fn update_retries_after_a_concurrent_write() {
         let directory = tempfile::tempdir().unwrap();
         let number = Replicated::new(start_cluster(directory.path()).await, Number(0));
         increment(&number, 2).await.unwrap();

@@ -1,4 +1,5 @@
-//! The loop that keeps the fleet's secrets sealed, and this node able to read them.
+//! The control loop that keeps the fleet's secrets sealed (encrypted) and fetches the key that this node needs to read
+//! them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,32 +13,34 @@ use crate::fleet::Fleet;
 use crate::reconcile::{Activation, Outcome, Pace, Reconcile};
 use crate::vault::{KeyChoice, Vault, VaultError, can_all_read};
 
-/// A key that lacks is asked for again and again: without it this node serves no TLS.
+/// The loop's schedule. Retries are frequent, because a node without the key cannot serve TLS.
 pub const PACE: Pace = Pace::every_ms(30_000).backoff_ms(200, 5_000);
 
-/// How long earlier revisions have to come before it is looked at them again.
+/// The interval between erasure passes while earlier revisions are still being fetched.
 const FETCHING: Duration = Duration::from_secs(2);
 
-/// What every sealed body begins with, as this program writes it. Looked for where there are many.
+/// The prefix of every sealed body that this version writes. Matching it avoids parsing each revision in the history.
 const SEALED_BEGINNING: &str = r#"{"version":2,"#;
 
-/// Sealing, as everyone's work: the leader seals what is not sealed, every node asks for the keys that it lacks, and
-/// erases what was stored before it was sealed.
+/// The sealing loop, which runs on every node.
+///
+/// The leader seals plaintext secrets. Every node requests missing keys from its peers and erases plaintext revisions
+/// from its store.
 pub struct SealingLoop {
     fleet: Fleet,
     vault: Vault,
     view: watch::Receiver<Arc<View>>,
     secrets: watch::Receiver<Option<Arc<Document>>>,
-    /// What the last round saw of the fleet.
+    /// The cluster state in the last round.
     seen: Seen,
-    /// How many conflicts there were when the store was last seen to have nothing that is not sealed.
+    /// The number of conflicts when the store was last verified to contain no plaintext revision.
     clean: Option<usize>,
 }
 
-/// What of the fleet makes a difference here.
+/// The parts of the cluster view whose changes trigger a round.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Seen {
-    /// The term that this node leads. A write that was overtaken is tried again in the next.
+    /// The term that this node leads. A write that a new leader superseded is retried in this node's next term.
     led: Option<Term>,
     can_all_read: bool,
     live: usize,
@@ -54,7 +57,6 @@ impl Seen {
 }
 
 impl SealingLoop {
-    /// Creates the loop for the secrets of `fleet`.
     pub fn new(fleet: Fleet) -> Self {
         Self {
             view: fleet.cluster.view(),
@@ -66,9 +68,9 @@ impl SealingLoop {
         }
     }
 
-    /// Has the fleet's secrets sealed, if this node leads and all could read them then.
+    /// Seals the secrets if this node is the leader and all live nodes support sealing.
     async fn seal(&mut self) -> Outcome {
-        // What is open now was not erased.
+        // The current revision is plaintext, so the store needs another erasure pass.
         self.clean = None;
         let view = Arc::clone(&self.view.borrow());
         if !view.leadership.is_leader() {
@@ -77,7 +79,7 @@ impl SealingLoop {
         if !can_all_read(&view) {
             return Outcome::Inert("a live node runs a version that cannot read sealed secrets");
         }
-        let _turn = self.fleet.secrets.replicated.lock().await;
+        let _lock = self.fleet.secrets.replicated.lock().await;
         let Some(current) = self.fleet.secrets.document() else {
             return Outcome::Done;
         };
@@ -110,33 +112,33 @@ impl SealingLoop {
         Ok(())
     }
 
-    /// Asks for the key if it is not here; whether it is now.
+    /// Requests the key of `document` from peers if it is missing. Returns whether this node now has the key.
     async fn have_key(&self, document: &Document) -> Result<bool, VaultError> {
         let id = match self.vault.read(Some(document)) {
             Ok(_) => return Ok(true),
             Err(error) if error.lacks_key() => SealedText::parse(document.body())?.key().clone(),
             Err(error) => return Err(error),
         };
-        let (name, recipient) = (id.to_string(), self.vault.recipient().to_string());
+        let (key_name, recipient) = (id.to_string(), self.vault.recipient().to_string());
         let accept = |sealed: &str| self.vault.take(&id, sealed);
         Ok(self
             .fleet
             .cluster
-            .ask_for_key(&name, &recipient, accept)
+            .ask_for_key(&key_name, &recipient, accept)
             .await)
     }
 
-    /// Erases what was stored before it was sealed.
+    /// Erases the bodies of plaintext revisions from the local store.
     async fn erase(&mut self) -> Outcome {
         let conflicts = self.fleet.cluster.conflicts(DocumentKind::Secrets).len();
         if self.clean == Some(conflicts) {
             return Outcome::Done;
         }
-        let is_open = |body: &str| !body.starts_with(SEALED_BEGINNING);
+        let is_plaintext = |body: &str| !body.starts_with(SEALED_BEGINNING);
         match self
             .fleet
             .cluster
-            .erase_bodies(DocumentKind::Secrets, is_open)
+            .erase_bodies(DocumentKind::Secrets, is_plaintext)
             .await
         {
             Ok(erased) => {
@@ -160,7 +162,6 @@ impl SealingLoop {
     }
 }
 
-/// Why secrets were not sealed.
 #[derive(Debug, thiserror::Error)]
 enum Unsealed {
     #[error(transparent)]
@@ -173,17 +174,17 @@ impl Reconcile for SealingLoop {
     const NAME: &'static str = "sealing";
 
     async fn changed(&mut self) {
-        let (view, seen) = (&mut self.view, self.seen);
-        let differs = async {
+        let (view, last_inputs) = (&mut self.view, self.seen);
+        let inputs_changed = async {
             while view.changed().await.is_ok() {
-                if Seen::of(&view.borrow_and_update()) != seen {
+                if Seen::of(&view.borrow_and_update()) != last_inputs {
                     return;
                 }
             }
             std::future::pending::<()>().await;
         };
         tokio::select! {
-            () = differs => {}
+            () = inputs_changed => {}
             Ok(()) = self.secrets.changed() => {}
             else => std::future::pending().await,
         }

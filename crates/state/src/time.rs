@@ -2,15 +2,15 @@
 
 use tokio::time::Instant;
 
-/// Now, in milliseconds since 1970.
+/// Returns the current Unix time in milliseconds.
 pub fn now_ms() -> i64 {
     jiff::Timestamp::now().as_millisecond()
 }
 
-/// Ends at `moment`; never when there is none. Cancel-safe.
-pub async fn wait_until(moment: Option<Instant>) {
-    match moment {
-        Some(moment) => tokio::time::sleep_until(moment).await,
+/// Sleeps until `deadline`, or forever if it is `None`. Cancel-safe.
+pub async fn wait_until(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => tokio::time::sleep_until(deadline).await,
         None => std::future::pending().await,
     }
 }

@@ -1,7 +1,7 @@
-//! How long a revision of the spec takes to be written, and to run on each node.
+//! Traces of how long each spec revision takes to be written and to be applied on each node.
 //!
-//! Each agent remembers what it did itself, and a command puts the parts together. All agents make the same id of a revision,
-//! so nothing has to be carried along for the OTLP exporter to send them as one trace.
+//! Each agent records its own steps, and the CLI combines the parts. All agents derive the same trace ID from a
+//! revision, so the OTLP exporter produces a single trace without context propagation.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,47 +14,44 @@ use hafleet_model::{Digest, Header, NodeId, Revision};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
-/// So many parts are remembered.
+/// The maximum number of records kept in memory.
 const KEPT: usize = 100;
-/// So many may wait to be sent; more are lost.
+/// The capacity of the export queue. Further records are dropped.
 const WAITING: usize = 1_000;
 
-/// What an agent has done for revisions. Cheap to clone.
+/// This agent's recent trace records. Clones share the records.
 #[derive(Clone)]
 pub struct Traces {
     node: NodeId,
     kept: Arc<Mutex<VecDeque<Traced>>>,
-    /// Who sends them, if anybody does.
+    /// The queue to the OTLP exporter, if export is enabled.
     sender: Option<mpsc::Sender<Traced>>,
 }
 
-/// A part of the trace of a revision.
+/// One node's part of the trace of a spec revision.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Traced {
-    /// The revision of the spec.
     pub revision: Revision,
-    /// The trace that the part belongs to.
     pub id: TraceId,
-    /// The steps on this node.
     pub part: v1::TracePart,
 }
 
-/// The same on all nodes, for one revision.
+/// The ID of a revision's trace, which is identical on all nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TraceId(Digest);
 
 impl TraceId {
-    /// The trace of the revision with `header`.
+    /// Derives the trace ID from a revision's header.
     pub fn of(header: &Header) -> Self {
-        let stamp = header.stamp;
+        let id = header.stamp;
         let text = format!(
             "{} {} {}",
-            stamp.revision, stamp.digest, header.written_at_ms
+            id.revision, id.digest, header.written_at_ms
         );
         Self(Digest::of(text.as_bytes()))
     }
 
-    /// The span that all others are below: the leader's.
+    /// Returns the ID of the root span, which belongs to the leader.
     pub fn root(self) -> [u8; 8] {
         self.part(32, 16).to_be_bytes()[8..]
             .try_into()
@@ -66,10 +63,10 @@ impl TraceId {
         self.part(0, 32).to_be_bytes()
     }
 
-    /// Some of its hexadecimal digits as a number.
-    fn part(self, from: usize, digits: usize) -> u128 {
+    /// Parses `digits` hexadecimal digits of the digest, starting at `offset`.
+    fn part(self, offset: usize, digits: usize) -> u128 {
         let text = self.0.to_string();
-        let part = text.get(from..from + digits).unwrap_or_default();
+        let part = text.get(offset..offset + digits).unwrap_or_default();
         u128::from_str_radix(part, 16).unwrap_or_default()
     }
 }
@@ -81,20 +78,20 @@ impl std::fmt::Display for TraceId {
 }
 
 impl Traces {
-    /// Those of `node`; with who receives each of them, if anybody is to.
-    pub fn new(node: NodeId, are_sent: bool) -> (Self, Option<mpsc::Receiver<Traced>>) {
+    /// Creates an empty trace store. If `export` is set, also returns a receiver of all new records.
+    pub fn new(node: NodeId, export: bool) -> (Self, Option<mpsc::Receiver<Traced>>) {
         let (sender, receiver) = mpsc::channel(WAITING);
         let traces = Self {
             node,
             kept: Arc::default(),
-            sender: are_sent.then_some(sender),
+            sender: export.then_some(sender),
         };
-        (traces, are_sent.then_some(receiver))
+        (traces, export.then_some(receiver))
     }
 
-    /// Remembers what this node did for the revision with `header`; `error` is why that failed.
+    /// Records this node's steps for the revision with `header`, and the error if the work failed.
     pub fn add(&self, header: &Header, work: Work, steps: &[Step], error: Option<&str>) {
-        let traced = Traced {
+        let record = Traced {
             revision: header.stamp.revision,
             id: TraceId::of(header),
             part: v1::TracePart {
@@ -105,45 +102,45 @@ impl Traces {
             },
         };
         if let Some(sender) = &self.sender {
-            // Nobody waits for a collector.
-            let _ = sender.try_send(traced.clone());
+            // Drop the record if the queue is full, so that a slow collector never blocks the agent.
+            let _ = sender.try_send(record.clone());
         }
-        let mut kept = self.kept.lock();
-        let is_same = |other: &Traced| other.id == traced.id && other.part.work == traced.part.work;
-        // What is tried again and again is remembered once.
-        kept.retain(|other| !is_same(other));
-        if kept.len() >= KEPT {
-            kept.pop_front();
+        let mut records = self.kept.lock();
+        let is_same = |other: &Traced| other.id == record.id && other.part.work == record.part.work;
+        // Keep only the last attempt of retried work.
+        records.retain(|other| !is_same(other));
+        if records.len() >= KEPT {
+            records.pop_front();
         }
-        kept.push_back(traced);
+        records.push_back(record);
     }
 
-    /// What this node did for the revision with `header`.
+    /// Returns this node's trace parts for the revision with `header`.
     pub fn of(&self, header: &Header) -> Vec<v1::TracePart> {
         let id = TraceId::of(header);
-        let kept = self.kept.lock();
-        let parts = kept.iter().filter(|traced| traced.id == id);
-        parts.map(|traced| traced.part.clone()).collect()
+        let records = self.kept.lock();
+        let parts = records.iter().filter(|record| record.id == id);
+        parts.map(|record| record.part.clone()).collect()
     }
 }
 
 fn told(step: &Step) -> v1::TraceStep {
-    let begun = step.begun.duration_since(UNIX_EPOCH).unwrap_or_default();
+    let start = step.begun.duration_since(UNIX_EPOCH).unwrap_or_default();
     v1::TraceStep {
         name: step.name.to_owned(),
         begun_at: Some(pbjson_types::Timestamp {
-            seconds: i64::try_from(begun.as_secs()).unwrap_or(i64::MAX),
-            nanos: i32::try_from(begun.subsec_nanos()).unwrap_or_default(),
+            seconds: i64::try_from(start.as_secs()).unwrap_or(i64::MAX),
+            nanos: i32::try_from(start.subsec_nanos()).unwrap_or_default(),
         }),
         took: Some(step.took.into()),
     }
 }
 
-/// When `step` began.
+/// Returns the start time of `step`.
 pub fn begun(step: &v1::TraceStep) -> SystemTime {
-    let at = step.begun_at.unwrap_or_default();
-    let seconds = u64::try_from(at.seconds).unwrap_or_default();
-    let nanos = u32::try_from(at.nanos).unwrap_or_default();
+    let timestamp = step.begun_at.unwrap_or_default();
+    let seconds = u64::try_from(timestamp.seconds).unwrap_or_default();
+    let nanos = u32::try_from(timestamp.nanos).unwrap_or_default();
     UNIX_EPOCH + std::time::Duration::new(seconds, nanos)
 }
 
@@ -170,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_revision_has_one_id_and_its_last_attempt() {
+    fn trace_has_a_stable_id_and_keeps_the_last_attempt() {
         let (traces, receiver) = Traces::new(NodeId::new("lb1").unwrap(), false);
         assert!(receiver.is_none());
         let step = Step {

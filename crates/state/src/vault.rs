@@ -1,7 +1,8 @@
-//! The fleet's secrets, sealed and opened: what stands in the secrets document is for the fleet's nodes alone.
+//! Encryption of the secrets document, which only the fleet's nodes can read.
 //!
-//! Documents are sealed before they get to the cluster, so that neither a disk nor a wire ever has their text. Those of
-//! earlier versions, which were not sealed, are read all the same; [`crate::SealingLoop`] seals them and erases what they left.
+//! The document is sealed before it is passed to the cluster, so the plaintext is never stored or transmitted.
+//! Plaintext documents from earlier versions remain readable; [`crate::SealingLoop`] seals them and erases the
+//! plaintext revisions.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -18,13 +19,13 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use zeroize::Zeroizing;
 
-/// Why secrets cannot be read or written.
+/// An error reading or writing the secrets.
 #[derive(Debug, thiserror::Error)]
 pub enum VaultError {
-    /// They cannot be sealed or opened.
+    /// Encryption or decryption failed.
     #[error(transparent)]
     Sealing(#[from] SealingError),
-    /// What was sealed is no secrets document.
+    /// The plaintext is not a valid secrets document.
     #[error(transparent)]
     Secrets(#[from] SecretsError),
 }
@@ -36,32 +37,31 @@ impl From<VaultError> for Failure {
 }
 
 impl VaultError {
-    /// Whether all that lacks is a key, which other nodes have.
+    /// Returns whether the only problem is a missing key, which peers can provide.
     pub fn lacks_key(&self) -> bool {
         matches!(self, Self::Sealing(SealingError::UnknownKey { .. }))
     }
 }
 
-/// Under which key secrets are sealed.
+/// The fleet key with which to seal a new revision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyChoice {
-    /// The one that they are sealed under now.
+    /// The key of the current revision.
     Same,
-    /// A new one.
+    /// A newly generated key, for key rotation.
     New,
 }
 
-/// A body for the secrets document, and what there is to say of it.
+/// A new body for the secrets document, with details of its encryption.
 pub struct SealedBody {
-    /// The body.
     pub text: Zeroizing<String>,
-    /// The key that it is sealed under; none while there are nodes that could not read it then.
+    /// The fleet key, or `None` if the body is plaintext because a live node does not support sealing.
     pub key: Option<KeyId>,
-    /// Whom the key is sealed to.
+    /// The nodes that can decrypt the fleet key.
     pub nodes: Vec<NodeId>,
 }
 
-/// Opens and seals. Cheap to clone; all clones are one.
+/// This node's keyring, which encrypts and decrypts the secrets. Clones share their state.
 #[derive(Clone)]
 pub struct Vault {
     shared: Arc<Shared>,
@@ -81,20 +81,20 @@ impl fmt::Debug for Vault {
 }
 
 impl Vault {
-    /// Reads this node's key from `key_file`, or makes one there, and the fleet keys in `keyring_file`.
+    /// Loads the node key from `key_file`, creating it if necessary, and the fleet keys from `keyring_file`.
     ///
     /// # Errors
-    /// When a file cannot be used.
+    /// Fails if a file is inaccessible or invalid.
     pub fn open(
-        me: NodeId,
+        node: NodeId,
         fleet: FleetName,
         key_file: &std::path::Path,
         keyring_file: PathBuf,
     ) -> Result<Self, SealingError> {
-        let own = NodeKey::load_or_create(key_file)?;
-        let keyring = Keyring::open(own, fleet.clone(), keyring_file)?;
+        let node_key = NodeKey::load_or_create(key_file)?;
+        let keyring = Keyring::open(node_key, fleet.clone(), keyring_file)?;
         let shared = Shared {
-            me,
+            me: node,
             fleet,
             keyring: Mutex::new(keyring),
             learned: watch::Sender::default(),
@@ -104,20 +104,20 @@ impl Vault {
         })
     }
 
-    /// To whom others seal what is for this node.
+    /// Returns the public key with which peers encrypt for this node.
     pub fn recipient(&self) -> Recipient {
         self.shared.keyring.lock().recipient()
     }
 
-    /// Changes whenever another node has given a key.
+    /// Returns a receiver that is notified whenever a peer provides a key.
     pub fn learned(&self) -> watch::Receiver<u64> {
         self.shared.learned.subscribe()
     }
 
-    /// What stands in `document`; nothing when there is none.
+    /// Parses `document`, decrypting it if it is sealed. Returns empty secrets if there is no document.
     ///
     /// # Errors
-    /// When the key is not here, or it is no secrets document.
+    /// Fails if the key is missing or the document is invalid.
     pub fn read(&self, document: Option<&Document>) -> Result<Secrets, VaultError> {
         let Some(document) = document else {
             return Ok(Secrets::default());
@@ -130,12 +130,12 @@ impl Vault {
         Ok(Secrets::parse(&text)?)
     }
 
-    /// The body that has `secrets` take the place of `current`, for the nodes of `view`.
+    /// Encodes `secrets` as the revision that follows `current`, sealed for the connected nodes in `view`.
     ///
-    /// Of what is not sealed yet it is left open as long as a live node could not read it: one of an earlier version.
+    /// Secrets that are not sealed yet stay in plaintext while a live node runs a version without sealing.
     ///
     /// # Errors
-    /// When the key of `current` is not here, or nothing can be sealed.
+    /// Fails if the key of `current` is missing or encryption fails.
     pub fn body(
         &self,
         secrets: &Secrets,
@@ -147,7 +147,7 @@ impl Vault {
         let sealed = current.filter(|body| SealedText::is_sealed(body));
         let sealed = sealed.map(SealedText::parse).transpose()?;
         let key = match (&sealed, choice) {
-            // The keys of the issuer and of the ACME account are never left open.
+            // The keys of the intermediate CA and of the ACME account are never stored in plaintext.
             (None, _)
                 if !can_all_read(view)
                     && secrets.issuer().is_none()
@@ -162,18 +162,20 @@ impl Vault {
             (Some(sealed), KeyChoice::Same) => self.shared.keyring.lock().key_of(sealed)?,
             (None, _) | (Some(_), KeyChoice::New) => FleetKey::generate()?,
         };
-        let addressees = self.addressees(view);
+        let recipients = self.addressees(view);
         let fleet = &self.shared.fleet;
-        let body = SealedText::seal(&secrets.body(), &key, &addressees, fleet)?;
+        let body = SealedText::seal(&secrets.body(), &key, &recipients, fleet)?;
         Ok(SealedBody {
             text: Zeroizing::new(body.body()),
             key: Some(key.id()),
-            nodes: addressees.into_keys().collect(),
+            nodes: recipients.into_keys().collect(),
         })
     }
 
-    /// All whom this node is connected to, and itself. A connection proves that the fleet has not revoked them; what is
-    /// known of the others proves nothing. Who comes back asks for the key.
+    /// Returns the public keys of this node and its connected peers.
+    ///
+    /// Only an established connection proves that a peer has not been revoked. A node that reconnects later requests
+    /// the key.
     fn addressees(&self, view: &View) -> Addressees {
         let members = view.members.iter();
         let connected = members.filter(|member| member.link == Some(LinkState::Connected));
@@ -192,12 +194,13 @@ impl Vault {
         addressees
     }
 
-    /// Takes what another node has sealed to this one, if it is the key `id`; whether it was.
+    /// Decrypts a fleet key from a peer and adds it to the keyring if its ID is `id`. Returns whether the key was
+    /// accepted.
     pub fn take(&self, id: &KeyId, sealed: &str) -> bool {
-        let learned = sealed
+        let imported = sealed
             .parse()
             .and_then(|sealed| self.shared.keyring.lock().learn_sealed(&sealed, id));
-        match learned {
+        match imported {
             Ok(true) => {
                 self.shared.learned.send_modify(|count| *count += 1);
                 true
@@ -219,7 +222,7 @@ impl KeyShares for Vault {
     }
 }
 
-/// Whether all live nodes of `view` know of sealed secrets.
+/// Returns whether all live peers support sealed secrets.
 pub(crate) fn can_all_read(view: &View) -> bool {
     view.live_peers()
         .all(|member| member.report.sealing_key.is_some())

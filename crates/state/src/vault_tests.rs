@@ -1,3 +1,4 @@
+//! Tests of sealing, key sharing and key rotation.
 use std::collections::BTreeMap;
 
 use hafleet_cluster::machines::blank_report;
@@ -20,15 +21,15 @@ impl Scene {
     fn new(names: &[&str]) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let open = |name: &&str| {
-            let me = NodeId::new(*name).unwrap();
-            let at = |what| directory.path().join(format!("{name}-{what}"));
+            let node = NodeId::new(*name).unwrap();
+            let path = |suffix| directory.path().join(format!("{name}-{suffix}"));
             let vault = Vault::open(
-                me.clone(),
+                node.clone(),
                 FleetName::new("shop").unwrap(),
-                &at("key"),
-                at("keys"),
+                &path("key"),
+                path("keys"),
             );
-            (me, vault.unwrap())
+            (node, vault.unwrap())
         };
         Self {
             vaults: names.iter().map(open).collect(),
@@ -41,11 +42,11 @@ impl Scene {
         &vaults.find(|(id, _)| id.as_str() == name).unwrap().1
     }
 
-    /// What the first sees; those in `old` publish no key.
-    fn view(&self, old: &[&str]) -> View {
+    /// Returns the first node's view. The nodes in `legacy` publish no sealing key.
+    fn view(&self, legacy: &[&str]) -> View {
         let member = |(id, vault): &(NodeId, Vault)| Member {
             report: NodeReport {
-                sealing_key: (!old.contains(&id.as_str())).then(|| vault.recipient().to_string()),
+                sealing_key: (!legacy.contains(&id.as_str())).then(|| vault.recipient().to_string()),
                 ..blank_report(id.clone(), 1, ([127, 0, 0, 1], 1).into())
             }
             .into(),
@@ -94,93 +95,93 @@ fn document(body: &str) -> Document {
 }
 
 #[test]
-fn all_nodes_read_what_one_has_sealed_and_it_is_in_no_byte() {
-    let scene = Scene::new(&["n1", "n2", "n3"]);
-    let view = scene.view(&[]);
-    let sealed = scene
+fn all_nodes_can_decrypt_and_no_plaintext_is_stored() {
+    let fixture = Scene::new(&["n1", "n2", "n3"]);
+    let view = fixture.view(&[]);
+    let sealed = fixture
         .vault("n1")
         .body(&secrets(), None, KeyChoice::Same, &view);
     let sealed = sealed.unwrap();
     assert!(!sealed.text.contains(MARK) && sealed.key.is_some());
     let document = document(&sealed.text);
-    for (_, vault) in &scene.vaults {
+    for (_, vault) in &fixture.vaults {
         assert_eq!(vault.read(Some(&document)).unwrap(), secrets());
     }
-    for entry in std::fs::read_dir(scene.directory.path()).unwrap() {
+    for entry in std::fs::read_dir(fixture.directory.path()).unwrap() {
         let bytes = std::fs::read(entry.unwrap().path()).unwrap();
         assert!(!String::from_utf8_lossy(&bytes).contains(MARK));
     }
 }
 
 #[test]
-fn nothing_is_sealed_that_a_live_node_could_not_read() {
-    let scene = Scene::new(&["n1", "n2"]);
-    let vault = scene.vault("n1");
-    let open = vault.body(&secrets(), None, KeyChoice::Same, &scene.view(&["n2"]));
-    let open = open.unwrap();
-    assert_eq!(open.key, None);
-    let open = document(&open.text);
-    assert_eq!(vault.read(Some(&open)).unwrap(), secrets());
+fn sealing_waits_until_all_live_nodes_support_it() {
+    let fixture = Scene::new(&["n1", "n2"]);
+    let vault = fixture.vault("n1");
+    let plaintext = vault.body(&secrets(), None, KeyChoice::Same, &fixture.view(&["n2"]));
+    let plaintext = plaintext.unwrap();
+    assert_eq!(plaintext.key, None);
+    let plaintext = document(&plaintext.text);
+    assert_eq!(vault.read(Some(&plaintext)).unwrap(), secrets());
 
-    let mut with_issuer = secrets();
-    let issuer = IssuerKey {
+    let mut with_intermediate_ca = secrets();
+    let intermediate_ca = IssuerKey {
         certificate: String::new(),
         key: Confidential::new(MARK),
     };
-    with_issuer.put_issuer(issuer).unwrap();
-    let old = scene.view(&["n2"]);
-    let sealed = vault.body(&with_issuer, Some(&open), KeyChoice::Same, &old);
+    with_intermediate_ca.put_issuer(intermediate_ca).unwrap();
+    let mixed_view = fixture.view(&["n2"]);
+    let sealed = vault.body(&with_intermediate_ca, Some(&plaintext), KeyChoice::Same, &mixed_view);
     assert!(
         sealed.unwrap().key.is_some(),
         "the intermediate CA's key must never be stored in plaintext"
     );
 
-    // Once it is sealed, it is never opened again, whoever joins.
-    let sealed = vault.body(&secrets(), Some(&open), KeyChoice::Same, &scene.view(&[]));
+    // Sealed secrets never revert to plaintext, even if an older agent joins.
+    let sealed = vault.body(&secrets(), Some(&plaintext), KeyChoice::Same, &fixture.view(&[]));
     let sealed = sealed.unwrap();
     let current = document(&sealed.text);
-    let again = vault.body(
+    let resealed = vault.body(
         &secrets(),
         Some(&current),
         KeyChoice::Same,
-        &scene.view(&["n2"]),
+        &fixture.view(&["n2"]),
     );
-    assert_eq!(again.unwrap().key, sealed.key);
+    assert_eq!(resealed.unwrap().key, sealed.key);
 }
 
 #[test]
-fn a_later_node_is_given_the_key_by_an_earlier_one() {
-    let scene = Scene::new(&["n1", "n2"]);
-    let (first, later) = (scene.vault("n1"), scene.vault("n2"));
-    let mut view = scene.view(&[]);
+fn joining_node_gets_the_key_from_a_peer() {
+    let fixture = Scene::new(&["n1", "n2"]);
+    let (existing, joining) = (fixture.vault("n1"), fixture.vault("n2"));
+    let mut view = fixture.view(&[]);
     view.members.truncate(1);
-    let sealed = first
+    let sealed = existing
         .body(&secrets(), None, KeyChoice::Same, &view)
         .unwrap();
     let (document, key) = (document(&sealed.text), sealed.key.unwrap());
-    let error = later.read(Some(&document)).unwrap_err();
+    let error = joining.read(Some(&document)).unwrap_err();
     assert!(error.lacks_key(), "{error}");
     assert_eq!(
-        first.share("0000000000000000", &later.recipient().to_string()),
+        existing.share("0000000000000000", &joining.recipient().to_string()),
         None
     );
-    assert_eq!(first.share(&key.to_string(), "?"), None);
+    assert_eq!(existing.share(&key.to_string(), "?"), None);
 
-    // As the loop does, the earlier one has read it by then.
-    first.read(Some(&document)).unwrap();
-    let share = first.share(&key.to_string(), &later.recipient().to_string());
-    let learned = later.learned();
-    assert!(!later.take(&key, "x y"));
-    assert!(later.take(&key, &share.unwrap()));
-    assert!(learned.has_changed().unwrap());
-    assert_eq!(later.read(Some(&document)).unwrap(), secrets());
+    // In production, the sealing loop has already read the document, which adds its key to the keyring.
+    existing.read(Some(&document)).unwrap();
+    let share = existing.share(&key.to_string(), &joining.recipient().to_string());
+    let keys = joining.learned();
+    assert!(!joining.take(&key, "x y"));
+    assert!(joining.take(&key, &share.unwrap()));
+    assert!(keys.has_changed().unwrap());
+    assert_eq!(joining.read(Some(&document)).unwrap(), secrets());
 }
 
 #[test]
-fn after_a_rotation_only_those_who_are_known_read_on() {
-    let scene = Scene::new(&["n1", "gone"]);
-    let vault = scene.vault("n1");
-    let mut view = scene.view(&[]);
+fn removed_node_cannot_decrypt_after_key_rotation() {
+    let fixture = Scene::new(&["n1", "gone"]);
+    let vault = fixture.vault("n1");
+    let mut view = fixture.view(&[]);
     let sealed = vault
         .body(&secrets(), None, KeyChoice::Same, &view)
         .unwrap();
@@ -192,7 +193,7 @@ fn after_a_rotation_only_those_who_are_known_read_on() {
     let document = document(&rotated.text);
     assert_eq!(vault.read(Some(&document)).unwrap(), secrets());
     assert!(
-        scene
+        fixture
             .vault("gone")
             .read(Some(&document))
             .unwrap_err()
@@ -201,11 +202,11 @@ fn after_a_rotation_only_those_who_are_known_read_on() {
 }
 
 #[test]
-fn nothing_is_sealed_to_who_may_have_been_revoked() {
-    let scene = Scene::new(&["n1", "n2", "revoked"]);
-    let vault = scene.vault("n1");
-    let mut view = scene.view(&[]);
-    // Others may not have heard of it yet, and take it for live.
+fn disconnected_node_is_not_a_recipient() {
+    let fixture = Scene::new(&["n1", "n2", "revoked"]);
+    let vault = fixture.vault("n1");
+    let mut view = fixture.view(&[]);
+    // Peers that have not learned of the revocation may still report the node as live.
     view.members[2].link = Some(LinkState::Unreachable {
         since: std::time::Instant::now(),
         reason: "its certificate is revoked".to_owned(),
@@ -216,7 +217,7 @@ fn nothing_is_sealed_to_who_may_have_been_revoked() {
         let names: Vec<_> = sealed.nodes.iter().map(NodeId::as_str).collect();
         assert_eq!(names, ["n1", "n2"]);
         let document = document(&sealed.text);
-        let error = scene.vault("revoked").read(Some(&document)).unwrap_err();
+        let error = fixture.vault("revoked").read(Some(&document)).unwrap_err();
         assert!(error.lacks_key(), "{error}");
     }
 }

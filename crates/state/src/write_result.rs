@@ -1,4 +1,4 @@
-//! Results of writes to the fleet's documents, and the errors of those that failed, as the API tells them.
+//! Conversion of write results and errors to API responses.
 
 use std::time::Duration;
 
@@ -11,28 +11,29 @@ use tonic::Response;
 
 use crate::traces::TraceId;
 
-/// How long a revision that is written again may take to be known to a majority: gossip may lag behind.
+/// The maximum wait for confirmation that a quorum has stored an existing revision. Gossip may lag.
 const HOLDERS_WAIT: Duration = Duration::from_secs(2);
 
-/// A write that was accepted.
+/// The result of an accepted write.
 #[derive(Debug, Clone)]
 pub struct Written {
-    /// What it became.
+    /// The header of the resulting revision.
     pub header: Header,
-    /// Who has stored it.
     stored_by: Vec<NodeId>,
     known_nodes: usize,
-    /// A majority has stored it.
+    /// Whether a quorum has stored the revision.
     is_committed: bool,
-    /// It was there already, so nothing was written.
+    /// Whether the document already had this content, so nothing was written.
     pub is_unchanged: bool,
-    /// What HAProxy warns of.
+    /// Warnings from validation with HAProxy.
     pub warnings: Vec<Finding>,
 }
 
 impl Written {
-    /// The revision that is there already, when nothing had to be written, and who holds it by now; or, where that one may yet
-    /// lose, the one with the same body that `author` has written after it.
+    /// Returns the result of a write that would not change `current`, with its replication status.
+    ///
+    /// If `current` could still lose a conflict, its body is rewritten as a new revision by `author`, and that revision
+    /// is returned.
     pub async fn as_it_is(cluster: &Cluster, current: &Document, author: &str) -> Self {
         let confirmed = cluster.confirm(current, author, HOLDERS_WAIT).await;
         let Confirmed { header, holding } = confirmed;
@@ -46,16 +47,15 @@ impl Written {
         }
     }
 
-    /// The same with what HAProxy warns of.
     pub fn with(self, warnings: Vec<Finding>) -> Self {
         Self { warnings, ..self }
     }
 
-    /// The answer to who asked for it, and a line about it for the audit log.
-    pub fn answer<T: From<Self>>(self, note: &Note) -> Response<T> {
-        note.made(Some(self.header.stamp.revision));
+    /// Converts the result to an RPC response, and records its revision and trace ID for the audit log.
+    pub fn answer<T: From<Self>>(self, audit: &Note) -> Response<T> {
+        audit.made(Some(self.header.stamp.revision));
         if self.header.kind == DocumentKind::Spec && !self.is_unchanged {
-            note.traced(TraceId::of(&self.header).to_string());
+            audit.traced(TraceId::of(&self.header).to_string());
         }
         Response::new(self.into())
     }
@@ -69,7 +69,6 @@ impl Written {
     }
 }
 
-/// A revision that was made just now.
 impl From<hafleet_cluster::Written> for Written {
     fn from(written: hafleet_cluster::Written) -> Self {
         Self {
@@ -105,7 +104,7 @@ impl From<Written> for v1::WriteCertificateResponse {
             known_nodes: written.known_nodes(),
             committed: written.is_committed,
             unchanged: written.is_unchanged,
-            warnings: warnings.map(|finding| finding.message.clone()).collect(),
+            warnings: warnings.map(|warning| warning.message.clone()).collect(),
             revision: Some(written.header.into()),
         }
     }
@@ -137,12 +136,12 @@ impl From<Written> for v1::WriteBlocksResponse {
     }
 }
 
-/// How many of so many known nodes a write needs.
-pub fn majority(known: usize) -> usize {
-    known / 2 + 1
+/// Returns the number of nodes that a write needs in a fleet of `members` nodes.
+pub fn majority(members: usize) -> usize {
+    members / 2 + 1
 }
 
-/// What a node that does not lead is, in words.
+/// Describes the leadership state for error messages.
 pub fn describe_role(role: &Role) -> String {
     match role {
         Role::Leader(term) => format!("this node is the leader in term {term}"),
@@ -152,17 +151,17 @@ pub fn describe_role(role: &Role) -> String {
     }
 }
 
-/// Why the cluster did not write.
+/// Converts a cluster write error to an API failure.
 pub fn unwritten(error: WriteError) -> Failure {
-    let words = with_causes(&error);
+    let message = with_causes(&error);
     match error {
-        // Nothing was written, and it may be tried again.
+        // Nothing was written, so the caller can retry.
         WriteError::NotLeader { .. }
         | WriteError::Overtaken
         | WriteError::Unexpected {
             expected: Expect::Absent,
             ..
-        } => Failure::NoLeader { reason: words },
+        } => Failure::NoLeader { reason: message },
         WriteError::NoMajority {
             live,
             known,
@@ -178,7 +177,7 @@ pub fn unwritten(error: WriteError) -> Failure {
             found: current,
             ..
         } => Failure::Conflict { expected, current },
-        WriteError::TooLarge { what, .. } => Failure::invalid(what, words),
-        _ => Failure::Internal(words),
+        WriteError::TooLarge { what, .. } => Failure::invalid(what, message),
+        _ => Failure::Internal(message),
     }
 }

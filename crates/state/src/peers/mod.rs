@@ -1,4 +1,5 @@
-//! What this agent asks of others itself. Calls that another agent has to answer go there by `hafleet_api::Relay`.
+//! A client for the RPCs that this agent sends to other agents. Incoming requests are forwarded by `hafleet_api::Relay`
+//! instead.
 
 mod trust;
 
@@ -15,64 +16,63 @@ use hafleet_query::{Part, Wanted};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-/// How long the leader may take to take down what a node published.
+/// The timeout for publishing discovery results to the leader, and for listing a peer's blocks.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the leader may take to add up what load balancers have counted.
+/// The timeout for exchanging rate limit counters with the leader.
 const COUNTS_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long another agent may take to answer for itself.
+/// The timeout for a request that a peer handles locally.
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Why a call did not come back with an answer.
+/// A failed call to a peer, classified by whether it can be retried.
 pub enum Unanswered {
-    /// The other agent never had it, so it may be sent again, there or elsewhere.
+    /// The call had no effect or is safe to repeat, so it can be retried on any node.
     NotSent(String),
-    /// The other agent refused it, or may have done it.
+    /// The peer rejected the call or may have executed it.
     Final(Failure),
 }
 
-/// Another agent.
+/// A gRPC client for another agent.
 pub struct Peer {
     node: NodeId,
     channel: Channel,
     admin: AdminClient<Channel>,
 }
 
-/// The connection to another agent.
+/// Returns the gRPC channel to `node`.
 pub(crate) fn channel(cluster: &Cluster, node: &NodeId) -> Result<Channel, Failure> {
     cluster.channel(node).map_err(|error| Failure::NoLeader {
         reason: error.to_string(),
     })
 }
 
-/// Why a node contributes nothing to an answer.
+/// The reason why a node did not return its part of a fleet-wide query.
 #[derive(Debug)]
 pub struct NoPart {
-    /// The reason, as a message.
     pub words: String,
-    /// Whether its agent says so. It does not answer otherwise.
+    /// Whether the node's agent reported the error itself, as opposed to being unreachable.
     pub is_answer: bool,
 }
 
 impl NoPart {
     /// Returns an error that the node reported itself.
-    pub fn answered(words: String) -> Self {
+    pub fn answered(message: String) -> Self {
         Self {
-            words,
+            words: message,
             is_answer: true,
         }
     }
 
     /// Returns an error for a node that did not respond.
-    pub fn silent(words: String) -> Self {
+    pub fn silent(message: String) -> Self {
         Self {
-            words,
+            words: message,
             is_answer: false,
         }
     }
 }
 
 impl Peer {
-    /// Returns a client of the agent on `node`.
+    /// Returns a client for the agent on `node`.
     pub fn to(cluster: &Cluster, node: &NodeId) -> Result<Self, Failure> {
         let channel = channel(cluster, node)?;
         let admin = hafleet_api::client(channel.clone());
@@ -83,7 +83,8 @@ impl Peer {
         })
     }
 
-    /// What `node` would do with `spec`, which has `files` that it may not know. A failure is its answer too.
+    /// Asks `node` to plan `spec`, sending `files` in case the node lacks them. Failures are returned in the plan's
+    /// `error` field.
     pub async fn plan(
         cluster: &Cluster,
         node: NodeId,
@@ -95,14 +96,14 @@ impl Peer {
             this_node_only: true,
             files: files.clone(),
         };
-        let asked = async {
+        let call = async {
             let mut peer = Self::to(cluster, &node).map_err(|failure| failure.to_string())?;
-            let answer = peer.admin.plan_spec(question(message));
-            let answer = answer.await.map_err(|status| words(&status))?.into_inner();
-            let plan = answer.nodes.into_iter().next();
+            let response = peer.admin.plan_spec(question(message));
+            let response = response.await.map_err(|status| words(&status))?.into_inner();
+            let plan = response.nodes.into_iter().next();
             plan.ok_or_else(|| "the node returned no plan".to_owned())
         };
-        let plan = asked.await.unwrap_or_else(|error| v1::NodePlan {
+        let plan = call.await.unwrap_or_else(|error| v1::NodePlan {
             error,
             ..v1::NodePlan::default()
         });
@@ -112,23 +113,23 @@ impl Peer {
         }
     }
 
-    /// Has the other agent's HAProxy check a spec, which has `files` that it may not know, with its tests or without.
+    /// Validates `spec` with the peer's HAProxy and returns the warnings. Sends `files` in case the peer lacks them.
     pub async fn check(
         mut self,
         spec: &str,
         files: HashMap<String, String>,
-        without_tests: bool,
+        skip_tests: bool,
     ) -> Result<Vec<Finding>, Unanswered> {
         let message = v1::CheckSpecRequest {
             spec: spec.to_owned(),
             files,
-            without_tests,
+            without_tests: skip_tests,
             this_node_only: true,
         };
         let request = within(message, QUESTION_TIMEOUT);
         match self.admin.check_spec(request).await {
-            Ok(answer) => {
-                let warnings = answer.into_inner().warnings.into_iter();
+            Ok(response) => {
+                let warnings = response.into_inner().warnings.into_iter();
                 Ok(warnings.map(Into::into).collect())
             }
             Err(status) if was_lost(&status) || ConnectError::within(&status).is_some() => {
@@ -138,17 +139,17 @@ impl Peer {
         }
     }
 
-    /// Tells the other agent, which should lead, what this node's own engine has.
+    /// Sends the discovery results of this node's container engine to the peer, which must be the leader.
     pub async fn publish(
         mut self,
-        said: v1::publish_found_request::Said,
+        report: v1::publish_found_request::Said,
     ) -> Result<(), Unanswered> {
-        let message = v1::PublishFoundRequest { said: Some(said) };
-        let answer = self
+        let message = v1::PublishFoundRequest { said: Some(report) };
+        let response = self
             .admin
             .publish_found(within(message, PUBLISH_TIMEOUT))
             .await;
-        answer
+        response
             .map(|_| ())
             .map_err(|status| Unanswered::NotSent(words(&status)))
     }
@@ -165,7 +166,7 @@ impl Peer {
         Ok(peer.said(response)?.limits)
     }
 
-    /// What `node` did for `revision`, or why nobody knows.
+    /// Fetches the trace parts that `node` recorded for `revision`.
     pub async fn trace(
         cluster: &Cluster,
         node: NodeId,
@@ -176,11 +177,11 @@ impl Peer {
             this_node_only: true,
         };
         let mut peer = Self::named(cluster, &node)?;
-        let answer = peer.admin.get_trace(question(message)).await;
-        peer.said(answer).map(|trace| trace.parts)
+        let response = peer.admin.get_trace(question(message)).await;
+        peer.said(response).map(|trace| trace.parts)
     }
 
-    /// The newest `limit` records of the audit log of `node`, or why they are missing.
+    /// Fetches the newest `limit` records from the audit log of `node`.
     pub async fn audit(
         cluster: &Cluster,
         node: NodeId,
@@ -191,11 +192,11 @@ impl Peer {
             this_node_only: true,
         };
         let mut peer = Self::named(cluster, &node)?;
-        let answer = peer.admin.list_audit(question(message)).await;
-        peer.said(answer).map(|log| log.records)
+        let response = peer.admin.list_audit(question(message)).await;
+        peer.said(response).map(|log| log.records)
     }
 
-    /// What the agent of `node` says of the blocks, as soon as its HAProxy has those of `revision`; or why it says nothing.
+    /// Fetches the blocklist status of `node`, which responds once its HAProxy has applied the blocks of `revision`.
     pub async fn blocks(
         cluster: &Cluster,
         node: &NodeId,
@@ -206,45 +207,45 @@ impl Peer {
             revision: revision.to_owned(),
         };
         let mut peer = Self::to(cluster, node).map_err(|failure| failure.to_string())?;
-        let answer = peer
+        let response = peer
             .admin
             .list_blocks(within(message, PUBLISH_TIMEOUT))
             .await;
-        let answer = answer.map_err(|status| match status.code() {
+        let response = response.map_err(|status| match status.code() {
             tonic::Code::Unimplemented => {
                 "the agent is too old to enforce the blocklist; upgrade it".to_owned()
             }
             _ => words(&status),
         });
-        answer.map(Response::into_inner)
+        response.map(Response::into_inner)
     }
 
-    /// The agent of `node`, or why it cannot be asked, with its name.
+    /// Like [`Self::new`], but returns the error as a message prefixed with the node ID.
     fn named(cluster: &Cluster, node: &NodeId) -> Result<Self, String> {
         Self::to(cluster, node).map_err(|failure| format!("{node}: {failure}"))
     }
 
-    /// What it answered, or why it did not, with its name.
-    fn said<T>(&self, answer: Result<Response<T>, Status>) -> Result<T, String> {
-        let answer = answer.map(Response::into_inner);
-        answer.map_err(|status| format!("{}: {}", self.node, words(&status)))
+    /// Extracts the response message, or formats the error with the node ID as a prefix.
+    fn said<T>(&self, response: Result<Response<T>, Status>) -> Result<T, String> {
+        let response = response.map(Response::into_inner);
+        response.map_err(|status| format!("{}: {}", self.node, words(&status)))
     }
 
-    /// What the other node contributes to an answer, or why it does not, in words.
-    pub async fn part(self, wanted: &Wanted, timeout: Duration) -> Result<Part, NoPart> {
-        let request = within(v1::GetPartRequest::from(wanted.clone()), timeout);
+    /// Fetches the peer's part of a fleet-wide query.
+    pub async fn part(self, part_request: &Wanted, timeout: Duration) -> Result<Part, NoPart> {
+        let request = within(v1::GetPartRequest::from(part_request.clone()), timeout);
         let mut query = hafleet_api::query::client(self.channel);
-        let answer = query.get_part(request).await;
-        let answer = answer.map_err(|status| NoPart {
+        let response = query.get_part(request).await;
+        let response = response.map_err(|status| NoPart {
             words: words(&status),
             is_answer: !was_lost(&status) && ConnectError::within(&status).is_none(),
         })?;
-        let part = answer.into_inner().try_into();
+        let part = response.into_inner().try_into();
         part.map_err(|error: hafleet_query::BadAnswer| NoPart::answered(error.to_string()))
     }
 }
 
-/// A call in the name of whoever asked for it.
+/// Builds a request with a timeout, on behalf of the current caller.
 fn within<T>(message: T, timeout: Duration) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(timeout);
@@ -252,12 +253,12 @@ fn within<T>(message: T, timeout: Duration) -> Request<T> {
     request
 }
 
-/// A call that another agent answers for itself.
+/// Builds a request with the default timeout, on behalf of the current caller.
 fn question<T>(message: T) -> Request<T> {
     within(message, QUESTION_TIMEOUT)
 }
 
-/// Whether the connection broke or time ran out, so that nobody knows what became of the call.
+/// Returns whether the connection failed or the call timed out, which leaves its outcome unknown.
 fn was_lost(status: &Status) -> bool {
     use tonic::Code;
     let has_details = !status.details().is_empty();
@@ -268,12 +269,12 @@ fn was_lost(status: &Status) -> bool {
 }
 
 fn words(status: &Status) -> String {
-    let findings = failure::findings(status);
-    if findings.is_empty() {
+    let diagnostics = failure::findings(status);
+    if diagnostics.is_empty() {
         let cause = ConnectError::within(status).map(ToString::to_string);
         return cause.unwrap_or_else(|| status.message().to_owned());
     }
-    findings
+    diagnostics
         .iter()
         .map(ToString::to_string)
         .collect::<Vec<_>>()

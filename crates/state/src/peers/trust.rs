@@ -1,4 +1,4 @@
-//! What other nodes are asked about certificates: lists of revoked ones, tokens, renewal.
+//! Peer RPCs for the fleet's PKI: revocation lists, join tokens and certificate renewal.
 
 use hafleet_api::{Failure, v1};
 use hafleet_cluster::Cluster;
@@ -9,13 +9,13 @@ use tonic::Code;
 use super::{Peer, question, words};
 
 impl Peer {
-    /// The other node's lists of `authority`; none when it has none.
+    /// Fetches the peer's revocation lists for the CA `authority`. The result is empty if the peer has none.
     pub async fn revocations(mut self, authority: &str) -> Result<Vec<Vec<u8>>, String> {
         let authority = authority.to_owned();
         let message = v1::GetRevocationsRequest { authority };
-        let answer = self.admin.get_revocations(question(message)).await;
-        match answer.map(tonic::Response::into_inner) {
-            Ok(answer) => Ok([vec![answer.list], answer.others].concat()),
+        let response = self.admin.get_revocations(question(message)).await;
+        match response.map(tonic::Response::into_inner) {
+            Ok(response) => Ok([vec![response.list], response.others].concat()),
             Err(status) if status.code() == Code::NotFound => Ok(Vec::new()),
             Err(status) => Err(words(&status)),
         }
@@ -27,7 +27,7 @@ impl Peer {
         node: &NodeId,
     ) -> Result<Vec<v1::Admission>, String> {
         let mut peer = Self::named(cluster, node)?;
-        // Not in the name of the user whose call this serves: only nodes may call this method.
+        // Only nodes may call this method, so the request is not sent on behalf of the current user.
         let request = v1::FetchAdmissionsRequest {};
         match peer.admin.fetch_admissions(request).await {
             Err(status) if status.code() == Code::Unimplemented => Err(format!(
@@ -37,27 +37,27 @@ impl Peer {
         }
     }
 
-    /// Has the other node make a join token.
+    /// Creates a join token on the peer.
     pub async fn create_token(
         mut self,
         request: v1::CreateJoinTokenRequest,
     ) -> Result<v1::CreateJoinTokenResponse, Failure> {
-        let answer = self.admin.create_join_token(question(request)).await;
-        answer
+        let response = self.admin.create_join_token(question(request)).await;
+        response
             .map(tonic::Response::into_inner)
             .map_err(|status| Failure::Answered(Box::new(status)))
     }
 
-    /// The join tokens of the other node.
+    /// Lists the peer's join tokens.
     pub async fn tokens(mut self) -> Result<Vec<v1::JoinTokenInfo>, String> {
         let message = v1::ListJoinTokensRequest {
             this_node_only: true,
         };
-        let answer = self.admin.list_join_tokens(question(message)).await;
-        self.said(answer).map(|list| list.tokens)
+        let response = self.admin.list_join_tokens(question(message)).await;
+        self.said(response).map(|list| list.tokens)
     }
 
-    /// Has the other node take a join token back. Whether it had it.
+    /// Removes a join token from the peer. Returns whether the token existed.
     pub async fn remove_token(mut self, id: &str) -> Result<bool, Failure> {
         let message = v1::RemoveJoinTokenRequest {
             id: id.to_owned(),
@@ -70,24 +70,25 @@ impl Peer {
         }
     }
 
-    /// Has the other node, which leads, store `issuer` as the fleet's.
-    pub async fn put_issuer(mut self, issuer: &Issuer) -> Result<(), String> {
-        let issuer = issuer.to_pem();
+    /// Stores the fleet's intermediate CA through the peer, which must be the leader.
+    pub async fn put_issuer(mut self, intermediate_ca: &Issuer) -> Result<(), String> {
+        let intermediate_ca = intermediate_ca.to_pem();
         let request = v1::PutIssuerRequest {
-            certificate_pem: issuer.certificate_pem,
-            key_pem: issuer.key_pem,
+            certificate_pem: intermediate_ca.certificate_pem,
+            key_pem: intermediate_ca.key_pem,
             ..v1::PutIssuerRequest::default()
         };
-        let answer = self.admin.put_issuer(question(request)).await;
-        answer.map(drop).map_err(|status| words(&status))
+        let response = self.admin.put_issuer(question(request)).await;
+        response.map(drop).map_err(|status| words(&status))
     }
 
-    /// Has the other node's issuer certify a new key for this node.
+    /// Sends a certificate signing request for this node's new key to the peer, and returns the certificate in PEM
+    /// format.
     pub async fn renew(mut self, request: Vec<u8>) -> Result<String, String> {
         let message = v1::RenewCertificateRequest { request };
-        let answer = self.admin.renew_certificate(question(message)).await;
-        answer
-            .map(|answer| answer.into_inner().certificate_pem)
+        let response = self.admin.renew_certificate(question(message)).await;
+        response
+            .map(|response| response.into_inner().certificate_pem)
             .map_err(|status| words(&status))
     }
 }
