@@ -11,7 +11,7 @@ pub type BlocksCache = Replicated<Timed<Blocks>>;
 impl Expiring for Blocks {
     const KIND: DocumentKind = DocumentKind::Blocks;
     const CONTENDED: &'static str =
-        "others change who is blocked at the same time; nothing was written, try again";
+        "the blocklist is being changed concurrently; nothing was written, try again";
 
     fn parse(body: &str) -> Result<Self, BodyError> {
         Self::parse(body)

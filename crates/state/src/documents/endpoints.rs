@@ -52,7 +52,7 @@ pub enum Earlier {
 
 impl Content for Newest {
     const KIND: DocumentKind = DocumentKind::Endpoints;
-    const CONTENDED: &'static str = "the endpoints change all the time";
+    const CONTENDED: &'static str = "the endpoints are being changed concurrently";
     const ATTEMPTS: u32 = 5;
 
     fn load(&mut self, document: &Document, cluster: &Cluster) {
@@ -60,7 +60,7 @@ impl Content for Newest {
             Ok(found) => (self.found, self.problem) = (found, None),
             Err(problem) => {
                 let revision = document.revision();
-                tracing::error!(%revision, problem, "the endpoints document is not used");
+                tracing::error!(%revision, problem, "ignoring an unreadable endpoints document");
                 self.problem = Some(format!("{revision}: {problem}"));
                 if self.found.stamp.is_none()
                     && let Earlier::Found(found) = Earlier::than(document.stamp(), cluster)
@@ -98,7 +98,7 @@ impl EndpointsCache {
         };
         let (revision, change) = (written.header.stamp.revision, &written.header.comment);
         let stored_by = written.stored_by.len();
-        tracing::info!(%revision, stored_by, change, "the leader has written new endpoints");
+        tracing::info!(%revision, stored_by, change, "wrote new endpoints");
         Ok(Some(written.header))
     }
 }

@@ -46,7 +46,7 @@ pub type OverridesCache = Replicated<Timed<Overrides>>;
 impl Expiring for Overrides {
     const KIND: DocumentKind = DocumentKind::Overrides;
     const CONTENDED: &'static str =
-        "others change overrides at the same time; nothing was written, try again";
+        "overrides are being changed concurrently; nothing was written, try again";
 
     fn parse(body: &str) -> Result<Self, BodyError> {
         Self::parse(body)
@@ -67,7 +67,7 @@ pub fn removed_nodes(document: &Document) -> Option<BTreeSet<NodeId>> {
         Ok(overrides) => Some(overrides.removed.into_keys().collect()),
         Err(error) => {
             let revision = document.revision();
-            tracing::error!(%revision, %error, "who was removed cannot be read, and stays as it was");
+            tracing::error!(%revision, %error, "cannot read the list of removed nodes; keeping the previous list");
             None
         }
     }

@@ -16,7 +16,7 @@ pub struct Sealed;
 impl Content for Sealed {
     const KIND: DocumentKind = DocumentKind::Secrets;
     const CONTENDED: &'static str =
-        "others change certificates at the same time; nothing was written, try again";
+        "certificates are being changed concurrently; nothing was written, try again";
 
     fn load(&mut self, _: &Document, _: &Cluster) {}
 }

@@ -89,7 +89,7 @@ impl SpecCache {
         offered.or_else(|| {
             let found = self.cluster.text(digest);
             found
-                .inspect_err(|error| tracing::error!(%error, "a file of a spec could not be read"))
+                .inspect_err(|error| tracing::error!(%error, "cannot read a spec file from the store"))
                 .ok()?
         })
     }

@@ -61,7 +61,7 @@ impl<T: Expiring> Content for Timed<T> {
                 (self.revision, self.value) = (Some(revision), Arc::new(value));
                 (self.clock, self.saved) = (clock, None);
             }
-            Err(error) => tracing::error!(%revision, %error, "the {kind} document is not used"),
+            Err(error) => tracing::error!(%revision, %error, "ignoring an unreadable {kind} document"),
         }
     }
 }
@@ -110,7 +110,7 @@ fn read_note(path: &Path) -> Option<Note> {
         Ok(note) => note,
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
         Err(error) => {
-            tracing::warn!(%error, file = %path.display(), "how much time of it has passed is not known from before");
+            tracing::warn!(%error, file = %path.display(), "cannot read the saved expiry clock; relying on the leader's clock");
             None
         }
     }
