@@ -4,7 +4,10 @@ use std::io;
 
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-/// Sends a GET request with the extra `headers`, and returns at most 4 KiB of the response. Stops reading when it `is_complete`.
+/// Sends a GET request and returns at most 4 KiB of the raw response.
+///
+/// Each line of `headers` must end with CRLF. Reading stops early once `is_complete` returns true for the bytes
+/// received so far.
 pub async fn get(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     host: &str,

@@ -9,17 +9,17 @@ use super::NodeReport;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Capability {
-    /// It parses the spec fields that 0.2.0 added.
+    /// The agent parses the spec fields that 0.2.0 added.
     Spec02,
-    /// It parses the spec fields that 0.3.0 added.
+    /// The agent parses the spec fields that 0.3.0 added.
     Spec03,
-    /// It accepts certificates from the fleet's intermediate CA.
+    /// The agent accepts certificates from the fleet's intermediate CA.
     IntermediateCa,
-    /// It can be a canary.
+    /// The node can be a canary.
     Rollouts,
-    /// It parses specs with any number of YAML aliases and merge keys.
+    /// The agent parses specs with any number of YAML aliases and merge keys.
     UnlimitedAliases,
-    /// It keeps a traffic baseline, and reports its analysis of each revision.
+    /// The agent keeps a traffic baseline, and reports its analysis of each revision.
     TrafficAnalysis,
     /// A capability of a later version.
     #[serde(other)]
@@ -51,7 +51,8 @@ impl Capability {
 }
 
 impl NodeReport {
-    /// Returns whether the node's agent has `capability`. Versions cannot tell: 0.3.0 reports itself as 0.2.0.
+    /// Returns whether the node's agent has `capability`. Version numbers are unreliable for this: 0.3.0 reports itself
+    /// as 0.2.0.
     pub fn supports(&self, capability: Capability) -> bool {
         match capability {
             Capability::Spec02 => self.knows_origins,

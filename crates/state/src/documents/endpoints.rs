@@ -1,6 +1,6 @@
-//! What discovery found, as this node has it: the newest endpoints document that can be read, and those before it.
+//! The endpoints document, which holds the results of service discovery.
 //!
-//! A document that cannot be read takes nothing away: the one before it is used, and the reason is told.
+//! An unreadable revision never removes servers: the node keeps using the previous revision and reports the error.
 
 use std::sync::Arc;
 
@@ -16,37 +16,35 @@ pub type EndpointsCache = Replicated<Newest>;
 /// The endpoints of one revision.
 #[derive(Debug, Clone, Default)]
 pub struct Found {
-    /// Which revision; none when there is none yet, and nothing is found.
+    /// The revision ID, or `None` before the first revision, when the endpoints are empty.
     pub stamp: Option<Stamp>,
-    /// What it says.
     pub endpoints: Arc<Endpoints>,
 }
 
 impl Found {
-    /// Its revision.
     pub fn revision(&self) -> Option<Revision> {
-        self.stamp.map(|stamp| stamp.revision)
+        self.stamp.map(|id| id.revision)
     }
 }
 
-/// The newest endpoints.
+/// The cached state of the endpoints document.
 #[derive(Debug, Clone, Default)]
 pub struct Newest {
-    /// The newest that can be read.
+    /// The newest readable revision.
     pub found: Found,
 
-    /// Why they are not the newest that there are.
+    /// The parse error of the newest revision, if it is unreadable.
     pub problem: Option<String>,
 }
 
-/// What was there before a revision.
+/// The result of looking up the endpoints that preceded a revision.
 #[derive(Debug)]
 pub enum Earlier {
-    /// This.
+    /// The closest earlier revision that is readable.
     Found(Found),
-    /// Nothing: it was the first.
+    /// No earlier endpoints exist.
     Nothing,
-    /// What was there is not kept any more, or cannot be read.
+    /// The earlier revisions have been pruned or are unreadable.
     Unknown,
 }
 
@@ -57,15 +55,15 @@ impl Content for Newest {
 
     fn load(&mut self, document: &Document, cluster: &Cluster) {
         match read(document) {
-            Ok(found) => (self.found, self.problem) = (found, None),
+            Ok(readable) => (self.found, self.problem) = (readable, None),
             Err(problem) => {
                 let revision = document.revision();
                 tracing::error!(%revision, problem, "ignoring an unreadable endpoints document");
                 self.problem = Some(format!("{revision}: {problem}"));
                 if self.found.stamp.is_none()
-                    && let Earlier::Found(found) = Earlier::than(document.stamp(), cluster)
+                    && let Earlier::Found(readable) = Earlier::than(document.stamp(), cluster)
                 {
-                    self.found = found;
+                    self.found = readable;
                 }
             }
         }
@@ -104,24 +102,24 @@ impl EndpointsCache {
 }
 
 impl Earlier {
-    /// The endpoints that were there before the revision `stamp`.
-    pub fn than(stamp: Stamp, cluster: &Cluster) -> Self {
+    /// Searches the history for the newest readable revision before `id`.
+    pub fn than(id: Stamp, cluster: &Cluster) -> Self {
         let kind = DocumentKind::Endpoints;
         let Ok(history) = cluster.history(kind) else {
             return Self::Unknown;
         };
-        let mut last = stamp;
+        let mut oldest = id;
         for header in history {
-            if header.stamp.revision >= stamp.revision {
+            if header.stamp.revision >= id.revision {
                 continue;
             }
-            last = header.stamp;
+            oldest = header.stamp;
             let document = cluster.stamped(kind, header.stamp).ok().flatten();
-            if let Some(found) = document.and_then(|document| read(&document).ok()) {
-                return Self::Found(found);
+            if let Some(previous) = document.and_then(|document| read(&document).ok()) {
+                return Self::Found(previous);
             }
         }
-        match last.revision.sequence {
+        match oldest.revision.sequence {
             1 => Self::Nothing,
             _ => Self::Unknown,
         }

@@ -1,4 +1,4 @@
-//! What is different between the endpoints that there are and those that are wanted. Pure.
+//! Pure functions that compare current and desired endpoints.
 
 use std::collections::BTreeSet;
 
@@ -7,48 +7,48 @@ use hafleet_model::Endpoints;
 use hafleet_model::endpoints::{Endpoint, Service, ServiceKind};
 use hafleet_model::secrets::CertificateName;
 
-/// `endpoints`, but services whose certificate is one of `lacking` are as they were `before`, or not there.
+/// Reverts the services whose certificate is in `missing` to their state in `before`, and drops those that are new.
 pub fn without(
     mut endpoints: Endpoints,
-    lacking: &BTreeSet<CertificateName>,
+    missing: &BTreeSet<CertificateName>,
     before: &Endpoints,
 ) -> Endpoints {
-    let lacks = |service: &Service| match &service.kind {
+    let lacks_certificate = |service: &Service| match &service.kind {
         ServiceKind::Http { certificate, .. } => certificate
             .as_deref()
-            .is_some_and(|name| lacking.iter().any(|lacking| lacking.as_str() == name)),
+            .is_some_and(|name| missing.iter().any(|candidate| candidate.as_str() == name)),
         ServiceKind::Tcp { .. } => false,
     };
-    let as_before = |service: Service| match lacks(&service) {
+    let revert = |service: Service| match lacks_certificate(&service) {
         true => before
             .services
             .iter()
-            .find(|was| was.name == service.name)
+            .find(|previous| previous.name == service.name)
             .cloned(),
         false => Some(service),
     };
     endpoints.services = endpoints
         .services
         .into_iter()
-        .filter_map(as_before)
+        .filter_map(revert)
         .collect();
     endpoints
 }
 
-/// Whether both have the same servers and services. A backend without any is as good as none.
-pub fn is_same(one: &Endpoints, other: &Endpoints) -> bool {
-    fn servers(of: &Endpoints) -> impl Iterator<Item = (&String, &Vec<Endpoint>)> {
-        of.backends
+/// Returns whether both have the same servers and services. An empty backend is equivalent to an absent one.
+pub fn is_same(left: &Endpoints, right: &Endpoints) -> bool {
+    fn servers(endpoints: &Endpoints) -> impl Iterator<Item = (&String, &Vec<Endpoint>)> {
+        endpoints.backends
             .iter()
             .filter(|(_, servers)| !servers.is_empty())
     }
-    one.services == other.services && servers(one).eq(servers(other))
+    left.services == right.services && servers(left).eq(servers(right))
 }
 
-/// How many backends are named where a change is described.
+/// The maximum number of backends listed in a change summary.
 const MAX_NAMED: usize = 5;
 
-/// What is different, in words: `app +2 -1`.
+/// Summarizes the added and removed servers per backend, such as `app +2 -1`.
 pub(crate) fn difference(before: &Endpoints, after: &Endpoints) -> String {
     let names: BTreeSet<_> = before
         .backends
@@ -58,10 +58,10 @@ pub(crate) fn difference(before: &Endpoints, after: &Endpoints) -> String {
     let mut parts = Vec::new();
     for name in names {
         let (old, new) = (before.of(name), after.of(name));
-        let had: BTreeSet<_> = old.iter().map(|server| &server.name).collect();
-        let has: BTreeSet<_> = new.iter().map(|server| &server.name).collect();
-        let added = has.difference(&had).count();
-        let removed = had.difference(&has).count();
+        let old_names: BTreeSet<_> = old.iter().map(|server| &server.name).collect();
+        let new_names: BTreeSet<_> = new.iter().map(|server| &server.name).collect();
+        let added = new_names.difference(&old_names).count();
+        let removed = old_names.difference(&new_names).count();
         if old != new {
             parts.push(format!("{name} +{added} -{removed}"));
         }

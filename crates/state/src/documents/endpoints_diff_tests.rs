@@ -1,8 +1,9 @@
+//! Tests of the comparison of endpoints.
 use std::net::IpAddr;
 
 use super::*;
 
-fn endpoints(of: &[(&str, &[&str])]) -> Endpoints {
+fn endpoints(backends: &[(&str, &[&str])]) -> Endpoints {
     let server = |name: &&str| Endpoint {
         name: (*name).to_owned(),
         address: IpAddr::from([192, 0, 2, 1]),
@@ -15,19 +16,19 @@ fn endpoints(of: &[(&str, &[&str])]) -> Endpoints {
         ((*name).to_owned(), servers.iter().map(server).collect())
     };
     Endpoints {
-        backends: of.iter().map(backend).collect(),
+        backends: backends.iter().map(backend).collect(),
         services: Vec::new(),
     }
 }
 
 #[test]
-fn a_backend_without_servers_is_no_difference() {
+fn empty_backend_equals_absent_backend() {
     assert!(is_same(&endpoints(&[]), &endpoints(&[("app", &[])])));
     assert!(!is_same(&endpoints(&[]), &endpoints(&[("app", &["a"])])));
 }
 
 #[test]
-fn a_change_is_described_by_what_came_and_went() {
+fn summary_counts_added_and_removed_servers() {
     let before = endpoints(&[("app", &["a", "b"]), ("same", &["x"])]);
     let after = endpoints(&[("app", &["b", "c", "d"]), ("same", &["x"])]);
     assert_eq!(difference(&before, &after), "app +2 -1");
@@ -36,12 +37,12 @@ fn a_change_is_described_by_what_came_and_went() {
         .iter()
         .map(|name| (name.as_str(), &["x"][..]))
         .collect();
-    let words = difference(&endpoints(&[]), &endpoints(&many));
-    assert!(words.ends_with("b4 +1 -0 and 3 more"), "{words}");
+    let summary = difference(&endpoints(&[]), &endpoints(&many));
+    assert!(summary.ends_with("b4 +1 -0 and 3 more"), "{summary}");
 }
 
 #[test]
-fn a_service_without_its_certificate_stays_as_it_was_and_the_others_go_on() {
+fn only_services_with_missing_certificates_are_reverted() {
     let service = |name: &str, port: u16, certificate: &str| Service {
         name: name.into(),
         port,
@@ -53,18 +54,18 @@ fn a_service_without_its_certificate_stays_as_it_was_and_the_others_go_on() {
             certificate: Some(certificate.into()),
         },
     };
-    let with = |services| Endpoints {
+    let with_services = |services| Endpoints {
         services,
         ..Endpoints::default()
     };
-    let before = with(vec![service("a", 1, "old.pem"), service("b", 1, "b.pem")]);
-    let after = with(vec![
+    let before = with_services(vec![service("a", 1, "old.pem"), service("b", 1, "b.pem")]);
+    let after = with_services(vec![
         service("a", 2, "bad.pem"),
         service("b", 2, "b.pem"),
         service("c", 2, "bad.pem"),
     ]);
-    let lacking = [CertificateName::new("bad.pem").unwrap()].into();
-    let written = without(after, &lacking, &before);
+    let missing = [CertificateName::new("bad.pem").unwrap()].into();
+    let result = without(after, &missing, &before);
     let expected = [service("a", 1, "old.pem"), service("b", 2, "b.pem")];
-    assert_eq!(written.services, expected);
+    assert_eq!(result.services, expected);
 }

@@ -12,24 +12,24 @@ use super::timed::{Expiring, Timed};
 use crate::replicated::{Author, Draft, Replicated, UpdateError};
 use crate::time::now_ms;
 
-/// Where the clocks of two leaders agree to within so much, the times in the document stay as they are.
+/// The clock skew between successive leaders up to which the document's timestamps are not adjusted.
 const SLACK_MS: i64 = 2_000;
-/// How long the newest document may take to be known to be stored by a majority: gossip may lag behind.
+/// The maximum wait for confirmation that a quorum has stored the newest revision. Gossip may lag.
 const SETTLING: Duration = Duration::from_secs(3);
 
-/// What becomes of the overrides, and why.
+/// A new revision of the overrides.
 #[derive(Debug)]
 pub struct OverridesUpdate {
-    /// All of them.
+    /// The complete new content.
     pub overrides: Overrides,
-    /// For the history.
+    /// The comment in the document's history.
     pub comment: String,
-    /// The files of a candidate that some nodes run from now on.
+    /// The files of the candidate spec, if the update starts a rollout or changes its candidate.
     pub files: Texts,
 }
 
 impl OverridesUpdate {
-    /// Returns an update that brings no files.
+    /// Returns an update without files.
     pub fn new(overrides: Overrides, comment: String) -> Self {
         let files = Texts::default();
         Self {
@@ -61,7 +61,7 @@ impl Expiring for Overrides {
     }
 }
 
-/// The nodes that the fleet has removed, as `document` says; none when it cannot be read.
+/// Returns the removed nodes that `document` lists, or `None` if it is unreadable.
 pub fn removed_nodes(document: &Document) -> Option<BTreeSet<NodeId>> {
     match Overrides::parse(document.body()) {
         Ok(overrides) => Some(overrides.removed.into_keys().collect()),
@@ -73,14 +73,16 @@ pub fn removed_nodes(document: &Document) -> Option<BTreeSet<NodeId>> {
     }
 }
 
-/// Whether nodes run the same candidate by both.
-fn tries_the_same(one: &Overrides, other: &Overrides) -> bool {
-    let both = one.rollout.as_ref().zip(other.rollout.as_ref());
-    both.is_some_and(|(one, other)| one.changes == other.changes)
+/// Returns whether both have a rollout with the same candidate.
+fn tries_the_same(left: &Overrides, right: &Overrides) -> bool {
+    let rollouts = left.rollout.as_ref().zip(right.rollout.as_ref());
+    rollouts.is_some_and(|(left, right)| left.changes == right.changes)
 }
 
 impl OverridesCache {
-    /// Writes what `change` makes of the stored overrides, which include expired ones. Their times are by this node's wall clock.
+    /// Writes the update that `change` derives from the stored overrides.
+    ///
+    /// `change` also receives expired entries. All timestamps are converted to this node's wall clock.
     pub async fn rewrite<E: From<UpdateError>>(
         &self,
         author: Author<'_>,
@@ -111,8 +113,9 @@ impl OverridesCache {
         self.update(author, |current| ready(draft(current))).await
     }
 
-    /// Whether the newest document is certain to stay, so that who counts may change once more. Where it is not, the leader
-    /// makes it so, as `author`.
+    /// Returns whether the newest revision is committed, which is required before the next membership change.
+    ///
+    /// If the revision could still lose a conflict, the leader rewrites it as `author` to commit it.
     pub async fn is_settled(&self, author: &str) -> bool {
         let Some(document) = self.document() else {
             return true;
@@ -121,10 +124,11 @@ impl OverridesCache {
         confirmed.await.holding.is_committed
     }
 
-    /// `stored`, the newest, with as much time left by this node's wall clock as by that of who wrote it.
+    /// Converts the newest revision's timestamps from the writer's clock to this node's, preserving each entry's
+    /// remaining time.
     fn by_own_clock(&self, stored: Overrides) -> Overrides {
         let now_ms = now_ms();
-        // This node leads: its clock is the leader's.
+        // This node is the leader, so its own clock is the reference.
         self.set_clock(now_ms);
         let ahead_ms = now_ms.saturating_sub(self.newest().clock.now_ms());
         match ahead_ms.saturating_abs() {

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use crate::replicated::{Content, Replicated};
 use crate::vault::{Vault, VaultError};
 
-/// The secrets as they are stored. They are not cached as [`Content`], because their key may arrive after them.
+/// A marker for the encrypted document. It caches no [`Content`], because the key may arrive after the document.
 #[derive(Clone, Default)]
 pub struct Sealed;
 
@@ -26,7 +26,6 @@ impl Content for Sealed {
 pub struct SecretStore {
     /// The encrypted document.
     pub replicated: Replicated<Sealed>,
-    /// The keys to it.
     pub vault: Vault,
     opened: Arc<Mutex<Option<Opened>>>,
 }
@@ -55,16 +54,16 @@ impl SecretStore {
         }
     }
 
-    /// What `document` says, which is opened once.
+    /// Decrypts `document`. The result is cached until another revision is read.
     pub fn read(&self, document: &Document) -> Result<Arc<Secrets>, VaultError> {
-        let mut opened = self.opened.lock();
-        if let Some((stamp, secrets)) = &*opened
-            && *stamp == document.stamp()
+        let mut cache = self.opened.lock();
+        if let Some((id, secrets)) = &*cache
+            && *id == document.stamp()
         {
             return Ok(Arc::clone(secrets));
         }
         let secrets = Arc::new(self.vault.read(Some(document))?);
-        *opened = Some((document.stamp(), Arc::clone(&secrets)));
+        *cache = Some((document.stamp(), Arc::clone(&secrets)));
         Ok(secrets)
     }
 }

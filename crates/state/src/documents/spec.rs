@@ -1,4 +1,4 @@
-//! Specs as this node reads them: each text once, however many loops and callers want it.
+//! A cache of parsed specs, so that control loops and RPC handlers do not parse the same text repeatedly.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
@@ -10,23 +10,24 @@ use hafleet_model::spec::{self, Findings, LoadedSpec, SpecFile};
 use hafleet_model::{Digest, Document, DocumentKind, Texts};
 use parking_lot::Mutex;
 
-/// So many texts are remembered: the fleet's newest, the one before it, and one that somebody proposes.
+/// The cache capacity: the newest spec, its predecessor and one proposed spec.
 const REMEMBERED: usize = 3;
 
-/// Specs, the one that was wanted last first. They are known by their texts: to compare one is quicker than to digest it.
+/// Parsed specs, most recently used first. They are looked up by text, because comparing is faster than hashing.
 type Remembered = VecDeque<Arc<LoadedSpec>>;
 
-/// Files by their digests.
+/// Weak references to file contents, by digest.
 type Offered = Vec<(Digest, Weak<str>)>;
 
-/// Reads specs. Cheap to clone; all clones are one.
+/// Access to the fleet's spec, with cached parsing. Clones share the cache.
 #[derive(Clone)]
 pub struct SpecCache {
     cluster: Cluster,
     read: Arc<Mutex<Remembered>>,
-    /// Held while a stored spec is parsed, so that all who need it share the result. Proposed specs never take it.
+    /// Held while a stored spec is parsed, so that concurrent readers share the result. Proposed specs never take this
+    /// lock.
     parsing: Arc<Mutex<()>>,
-    /// Files that came with specs, as long as somebody holds them.
+    /// Files that were submitted with specs. Each is available as long as a strong reference to it exists.
     offered: Arc<Mutex<Offered>>,
 }
 
@@ -40,22 +41,22 @@ impl SpecCache {
         }
     }
 
-    /// The fleet's newest spec that this node has stored.
+    /// Returns the newest spec revision that this node has stored.
     pub fn document(&self) -> Option<Arc<Document>> {
         let newest = self.cluster.document(DocumentKind::Spec);
         newest.borrow().clone()
     }
 
-    /// The same as it is read; none where there is none, or this node cannot read it.
+    /// Returns the newest spec, or `None` if there is none or this node cannot parse it.
     pub fn newest(&self) -> Option<Arc<LoadedSpec>> {
         let document = self.document()?;
         self.read(&document).ok()
     }
 
-    /// What `document` says.
+    /// Parses a stored spec.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Returns the diagnostics if the spec is invalid.
     pub fn read(&self, document: &Document) -> Result<Arc<LoadedSpec>, Findings> {
         occupy(|| {
             let _parsing = self.parsing.lock();
@@ -63,18 +64,18 @@ impl SpecCache {
         })
     }
 
-    /// Has specs that name `texts` read with them, as long as somebody holds these.
+    /// Makes `texts` available to specs that reference them by digest, for as long as the caller keeps them alive.
     pub fn offer(&self, texts: &Texts) {
-        let mut offered = self.offered.lock();
-        offered.retain(|(_, text)| text.strong_count() > 0);
+        let mut files = self.offered.lock();
+        files.retain(|(_, text)| text.strong_count() > 0);
         for (digest, text) in texts.iter() {
-            if !offered.iter().any(|(known, _)| *known == digest) {
-                offered.push((digest, Arc::downgrade(text)));
+            if !files.iter().any(|(registered, _)| *registered == digest) {
+                files.push((digest, Arc::downgrade(text)));
             }
         }
     }
 
-    /// The content of a file of that digest, if this node has it: the one text that all share.
+    /// Returns the shared content of the file with `digest`, if this node has it.
     pub fn content(&self, digest: Digest) -> Option<Arc<str>> {
         let newest = self.document();
         if let Some(text) = newest
@@ -83,21 +84,21 @@ impl SpecCache {
         {
             return Some(Arc::clone(text));
         }
-        let offered = self.offered.lock();
-        let mut same = offered.iter().filter(|(known, _)| *known == digest);
-        let offered = same.find_map(|(_, text)| text.upgrade());
-        offered.or_else(|| {
-            let found = self.cluster.text(digest);
-            found
+        let files = self.offered.lock();
+        let mut matching = files.iter().filter(|(candidate, _)| *candidate == digest);
+        let registered = matching.find_map(|(_, text)| text.upgrade());
+        registered.or_else(|| {
+            let stored = self.cluster.text(digest);
+            stored
                 .inspect_err(|error| tracing::error!(%error, "cannot read a spec file from the store"))
                 .ok()?
         })
     }
 
-    /// What `text` says.
+    /// Parses a stored or proposed spec from its text.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Returns the diagnostics if the spec is invalid.
     pub fn read_text(&self, text: &str) -> Result<Arc<LoadedSpec>, Findings> {
         match self.document().filter(|newest| newest.body() == text) {
             Some(newest) => self.read(&newest),
@@ -108,7 +109,7 @@ impl SpecCache {
     /// Returns the cached spec, or parses it. The cache stays unlocked meanwhile, because a hostile text can take seconds.
     fn load(&self, text: &str, texts: &Texts) -> Result<Arc<LoadedSpec>, Findings> {
         let cached = self.read.lock().clone();
-        let loaded = match cached.iter().find(|known| known.text() == text) {
+        let loaded = match cached.iter().find(|entry| entry.text() == text) {
             Some(loaded) => Arc::clone(loaded),
             None => {
                 let loaded = match cached.front() {
@@ -120,17 +121,17 @@ impl SpecCache {
             }
         };
         let loaded = self.filled(loaded, texts);
-        let mut read = self.read.lock();
-        read.retain(|known| !Arc::ptr_eq(known, &loaded) && known.text() != text);
-        read.push_front(Arc::clone(&loaded));
-        read.truncate(REMEMBERED);
+        let mut recent = self.read.lock();
+        recent.retain(|entry| !Arc::ptr_eq(entry, &loaded) && entry.text() != text);
+        recent.push_front(Arc::clone(&loaded));
+        recent.truncate(REMEMBERED);
         Ok(loaded)
     }
 
-    /// `loaded` with the contents of the files that it has beside its text: out of `texts`, or wherever this node has them.
+    /// Replaces the file digests in `loaded` with their contents, from `texts` or any other local source.
     fn filled(&self, loaded: Arc<LoadedSpec>, texts: &Texts) -> Arc<LoadedSpec> {
-        let is_kept = |file: &SpecFile| file.kept().is_some();
-        if !loaded.spec.files.values().any(is_kept) {
+        let is_attachment = |file: &SpecFile| file.kept().is_some();
+        if !loaded.spec.files.values().any(is_attachment) {
             return loaded;
         }
         let mut loaded = Arc::unwrap_or_clone(loaded);
@@ -160,7 +161,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let specs = SpecCache::new(start_cluster(directory.path()).await);
         let (sender, receiver) = mpsc::channel();
-        let _held = specs.parsing.lock();
+        let _guard = specs.parsing.lock();
         let proposer = specs.clone();
         std::thread::spawn(move || sender.send(proposer.read_text("version: 1\n").is_ok()));
         assert_eq!(receiver.recv_timeout(Duration::from_secs(20)), Ok(true));

@@ -1,4 +1,4 @@
-//! Documents whose entries expire: the overrides and the blocklist. Their times count by a [`WriterClock`].
+//! Documents whose entries expire: the overrides and the blocklist. Expiry is measured by a [`WriterClock`].
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,29 +16,29 @@ use crate::time::now_ms;
 pub trait Expiring: Clone + Default {
     /// See [`Content::KIND`].
     const KIND: DocumentKind;
-    /// See [`Content::CONTENDED`].
+    /// See [`Content::CONTENTION_MESSAGE`].
     const CONTENDED: &'static str;
 
     /// Parses a document's body.
     fn parse(body: &str) -> Result<Self, BodyError>;
 
-    /// Returns when the next entry expires, in milliseconds since 1970.
+    /// Returns the Unix time in milliseconds at which the next entry expires.
     fn next_expiry(&self) -> Option<i64>;
 
     /// Removes the entries that have expired at `now_ms`.
     fn holding(self, now_ms: i64) -> Self;
 }
 
-/// One revision of such a document.
+/// One revision of a document with expiring entries.
 #[derive(Debug, Clone, Default)]
 pub struct Timed<T> {
     /// `None` before the first revision.
     pub revision: Option<Revision>,
     /// All entries, including expired ones.
     pub value: Arc<T>,
-    /// The clock by which they expire.
+    /// The clock against which the entries expire.
     pub clock: WriterClock,
-    /// The clock as the agent's previous run saved it.
+    /// The checkpoint from the agent's previous run, until a revision is loaded.
     saved: Option<Note>,
 }
 
@@ -69,11 +69,11 @@ impl<T: Expiring> Content for Timed<T> {
 impl<T: Expiring> Replicated<Timed<T>> {
     /// Creates the cache with the clock that was saved in `data_dir`.
     pub(crate) fn open(cluster: Cluster, data_dir: &Path) -> Self {
-        let saved = read_note(&clock_file(data_dir, T::KIND));
+        let checkpoint = read_note(&clock_file(data_dir, T::KIND));
         Self::new(
             cluster,
             Timed {
-                saved,
+                saved: checkpoint,
                 ..Timed::default()
             },
         )
@@ -84,16 +84,16 @@ impl<T: Expiring> Replicated<Timed<T>> {
         self.newest().holding()
     }
 
-    /// Tells how old the newest revision was when it arrived: the leader's clock shows `leader_ms`.
+    /// Synchronizes the newest revision's clock with the leader's time, to account for the revision's age on arrival.
     pub fn set_clock(&self, leader_ms: i64) {
         self.cached().clock.set_by(leader_ms);
     }
 
-    /// Saves the clock for the agent's next run, if an entry expires.
+    /// Saves the clock for the agent's next run, if any entry has an expiry time.
     pub(crate) fn save_clock(&self, data_dir: &Path) -> io::Result<()> {
         let (newest, path) = (self.newest(), clock_file(data_dir, T::KIND));
         match newest.value.next_expiry().and(newest.clock.note(now_ms())) {
-            Some(note) => file::write(&path, &note.bytes(), file::PRIVATE),
+            Some(checkpoint) => file::write(&path, &checkpoint.bytes(), file::PRIVATE),
             None => Ok(()),
         }
     }
@@ -103,11 +103,11 @@ fn clock_file(data_dir: &Path, kind: DocumentKind) -> PathBuf {
     data_dir.join(format!("{}-clock.json", kind.as_str()))
 }
 
-/// What was noted before this start. Without it, the leader's clock alone says how old a document is.
+/// Reads the previous run's checkpoint. Without one, only the leader's clock determines the document's age.
 fn read_note(path: &Path) -> Option<Note> {
-    let read = std::fs::read(path).and_then(|bytes| Ok(Note::read(&bytes)?));
-    match read {
-        Ok(note) => note,
+    let result = std::fs::read(path).and_then(|bytes| Ok(Note::read(&bytes)?));
+    match result {
+        Ok(checkpoint) => checkpoint,
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
         Err(error) => {
             tracing::warn!(%error, file = %path.display(), "cannot read the saved expiry clock; relying on the leader's clock");

@@ -1,11 +1,12 @@
-//! The clock by which the times in an overrides document count: the one of the leader that wrote it, carried on by each node.
+//! The clock against which overrides and blocks expire: the clock of the leader that wrote them, extrapolated by each
+//! node.
 //!
-//! What is left of an override counts from the moment at which a node stores it, on a clock that nobody sets. So it does not
-//! matter whether the node's wall clock agrees with the leader's, nor whether one of them is set meanwhile.
+//! A node measures an entry's remaining time on its monotonic clock, from the moment it stores the document. Expiry is
+//! therefore unaffected by skew between the node and the leader, and by later steps of either wall clock.
 //!
-//! How old a document was when it came, nobody knows at first: it may come late, to a node that was away. It is taken to
-//! be new until the leader's clock is known, which says it. That errs on the side of what operators asked for, and only
-//! for moments.
+//! A document's age on arrival is unknown at first, because a node that was offline receives it late. The document is
+//! assumed to be new until the leader's time is known. This briefly errs on the side of keeping what operators
+//! requested.
 
 use std::time::Duration;
 
@@ -13,21 +14,21 @@ use hafleet_model::{Document, Stamp};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-/// The version of the form of [`Note`].
+/// The format version of [`ClockCheckpoint`].
 const VERSION: u32 = 1;
 
-/// The writer's clock, as this node carries it on.
+/// This node's extrapolation of the clock of a document's writer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WriterClock {
-    /// Of which document; none before there is any.
+    /// The document's revision ID, or `None` before the first revision.
     stamp: Option<Stamp>,
-    /// What it showed at `at`, in milliseconds since 1970.
+    /// The clock's Unix time in milliseconds at `base_instant`.
     shown_ms: i64,
     at: Instant,
-    /// For how long this node's agent was away since it had last noted the time, by its wall clock. None where it had
-    /// noted nothing of this document.
+    /// The agent's downtime since its last checkpoint, by the local wall clock. `None` if the revision had no
+    /// checkpoint.
     away_ms: Option<i64>,
-    /// Whether it is known how late the document came.
+    /// Whether the clock has been synchronized with the leader's.
     is_set: bool,
 }
 
@@ -38,54 +39,57 @@ impl Default for WriterClock {
 }
 
 impl WriterClock {
-    /// The clock of `document`, which this node has just stored, or had stored when its agent started: then `note` is
-    /// what the agent had last noted, and `now_ms` is this node's wall clock.
-    pub(crate) fn of(document: &Document, note: Option<&Note>, now_ms: i64) -> Self {
-        let stamp = document.stamp();
-        match note.filter(|note| note.stamp == stamp) {
-            Some(note) => Self {
-                away_ms: Some(now_ms.saturating_sub(note.noted_at_ms)),
-                ..Self::showing(note.shown_ms, Some(stamp))
+    /// Creates the clock for `document`, resuming from `checkpoint` if it belongs to the same revision. `now_ms` is the
+    /// local wall-clock time.
+    pub(crate) fn of(document: &Document, checkpoint: Option<&Note>, now_ms: i64) -> Self {
+        let id = document.stamp();
+        match checkpoint.filter(|checkpoint| checkpoint.stamp == id) {
+            Some(checkpoint) => Self {
+                away_ms: Some(now_ms.saturating_sub(checkpoint.noted_at_ms)),
+                ..Self::showing(checkpoint.shown_ms, Some(id))
             },
-            None => Self::showing(document.header().written_at_ms, Some(stamp)),
+            None => Self::showing(document.header().written_at_ms, Some(id)),
         }
     }
 
-    fn showing(shown_ms: i64, stamp: Option<Stamp>) -> Self {
+    fn showing(base_ms: i64, revision_id: Option<Stamp>) -> Self {
         Self {
-            stamp,
-            shown_ms,
+            stamp: revision_id,
+            shown_ms: base_ms,
             at: Instant::now(),
             away_ms: None,
             is_set: false,
         }
     }
 
-    /// What it shows now, in milliseconds since 1970.
+    /// Returns the clock's current Unix time in milliseconds.
     pub fn now_ms(&self) -> i64 {
-        let since = i64::try_from(self.at.elapsed().as_millis()).unwrap_or(i64::MAX);
-        self.shown_ms.saturating_add(since)
+        let elapsed_ms = i64::try_from(self.at.elapsed().as_millis()).unwrap_or(i64::MAX);
+        self.shown_ms.saturating_add(elapsed_ms)
     }
 
-    /// The moment at which it shows `ms`; none if that is too far off to be told.
+    /// Returns the instant at which the clock reaches `ms`, or `None` on overflow.
     pub fn moment(&self, ms: i64) -> Option<Instant> {
-        let after = u64::try_from(ms.saturating_sub(self.shown_ms)).unwrap_or_default();
-        self.at.checked_add(Duration::from_millis(after))
+        let offset_ms = u64::try_from(ms.saturating_sub(self.shown_ms)).unwrap_or_default();
+        self.at.checked_add(Duration::from_millis(offset_ms))
     }
 
-    /// Takes the time during which nobody counted from the leader's clock, which shows `leader_ms`, once. Where the agent was
-    /// away, its own clock has a say as well, and the shorter time counts: a clock that was set in between shows too much.
+    /// Advances the clock to the leader's time `leader_ms`, to account for time that this node did not measure. Only
+    /// the first call has an effect.
+    ///
+    /// After a restart, the adjustment is capped at the locally measured downtime, because either wall clock may have
+    /// been stepped forward.
     pub(crate) fn set_by(&mut self, leader_ms: i64) {
         if self.is_set {
             return;
         }
-        let uncounted = leader_ms.saturating_sub(self.now_ms());
-        let uncounted = self.away_ms.map_or(uncounted, |away| uncounted.min(away));
-        self.shown_ms = self.shown_ms.saturating_add(uncounted.max(0));
+        let missed_ms = leader_ms.saturating_sub(self.now_ms());
+        let missed_ms = self.away_ms.map_or(missed_ms, |downtime_ms| missed_ms.min(downtime_ms));
+        self.shown_ms = self.shown_ms.saturating_add(missed_ms.max(0));
         self.is_set = true;
     }
 
-    /// What is to be noted of it for the next start of the agent, when this node's wall clock shows `now_ms`.
+    /// Returns a checkpoint for the agent's next run. `now_ms` is the local wall-clock time.
     pub fn note(&self, now_ms: i64) -> Option<Note> {
         Some(Note {
             version: VERSION,
@@ -96,32 +100,31 @@ impl WriterClock {
     }
 }
 
-/// How late it was by a document's clock, for an agent that starts again: so the time that was counted stays counted, how
-/// often it may start and whatever its wall clock says then.
+/// A saved reading of a [`WriterClock`]. It preserves elapsed time across any number of restarts, regardless of the
+/// wall clock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Note {
     version: u32,
-    /// Which document.
+    /// The document's revision ID.
     stamp: Stamp,
-    /// What its clock showed, in milliseconds since 1970.
+    /// The reading of the writer's clock, as Unix time in milliseconds.
     shown_ms: i64,
-    /// When, by this node's wall clock, likewise.
+    /// The local wall-clock time of the reading, as Unix time in milliseconds.
     noted_at_ms: i64,
 }
 
 impl Note {
-    /// Reads one; none of another version.
+    /// Parses a checkpoint. Returns `None` if it has a different format version.
     ///
     /// # Errors
-    /// When it is no note.
+    /// Fails if `bytes` is not a valid checkpoint.
     pub(crate) fn read(bytes: &[u8]) -> Result<Option<Self>, serde_json::Error> {
-        let note: Self = serde_json::from_slice(bytes)?;
-        Ok((note.version == VERSION).then_some(note))
+        let checkpoint: Self = serde_json::from_slice(bytes)?;
+        Ok((checkpoint.version == VERSION).then_some(checkpoint))
     }
 
-    /// Its written form.
     pub fn bytes(&self) -> Vec<u8> {
-        // Numbers and texts: there is nothing in it that JSON could not hold.
+        // Serialization cannot fail, because all fields are numbers or strings.
         serde_json::to_vec(self).unwrap_or_default()
     }
 }

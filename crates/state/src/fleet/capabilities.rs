@@ -15,8 +15,8 @@ impl Fleet {
             .members
             .iter()
             .filter(|member| member.is_counted || member.liveness.is_live());
-        let lacking = nodes.filter(|member| !member.report.supports(capability));
-        lacking.map(|member| member.report.id.to_string()).collect()
+        let unsupported = nodes.filter(|member| !member.report.supports(capability));
+        unsupported.map(|member| member.report.id.to_string()).collect()
     }
 
     /// Fails unless all agents have `capability`.
@@ -32,8 +32,8 @@ impl Fleet {
         // The newest capability comes first, so that the error names all nodes that need an upgrade.
         for &(capability, _) in Capability::SPEC_FIELDS.iter().rev() {
             if let Err(outdated) = self.require(capability) {
-                let written = occupy(|| spec::read(text, MAX_SPEC_VALUES));
-                if capability.is_required_by(&written.map_err(Failure::InvalidSpec)?) {
+                let raw_spec = occupy(|| spec::read(text, MAX_SPEC_VALUES));
+                if capability.is_required_by(&raw_spec.map_err(Failure::InvalidSpec)?) {
                     return Err(outdated);
                 }
             }
@@ -58,17 +58,17 @@ mod tests {
     #[test]
     fn capabilities_of_released_agents_follow_from_their_flags() {
         let mut report = blank_report("n1".parse().unwrap(), 1, ([10, 0, 0, 1], 7440).into());
-        let all = [
+        let capabilities = [
             Capability::Spec02,
             Capability::Spec03,
             Capability::UnlimitedAliases,
         ];
-        assert_eq!(all.map(|one| report.supports(one)), [false, false, false]);
+        assert_eq!(capabilities.map(|one| report.supports(one)), [false, false, false]);
         report.knows_origins = true;
-        assert_eq!(all.map(|one| report.supports(one)), [true, false, false]);
+        assert_eq!(capabilities.map(|one| report.supports(one)), [true, false, false]);
         (report.knows_files, report.knows_rollouts) = (true, true);
-        assert_eq!(all.map(|one| report.supports(one)), [true, true, false]);
+        assert_eq!(capabilities.map(|one| report.supports(one)), [true, true, false]);
         report.capabilities = Capability::SUPPORTED.into();
-        assert_eq!(all.map(|one| report.supports(one)), [true, true, true]);
+        assert_eq!(capabilities.map(|one| report.supports(one)), [true, true, true]);
     }
 }

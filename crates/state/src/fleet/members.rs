@@ -1,4 +1,4 @@
-//! The members of the fleet, and the routes of calls to them.
+//! Fleet membership, and the routing of calls to other members.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,9 +13,9 @@ use super::Fleet;
 use crate::peers;
 use crate::write_result::describe_role;
 
-/// For how long a live node must not have answered before calls go round.
+/// How long the direct link to a live node must be down before calls are relayed through other nodes.
 const CUT_FOR: Duration = Duration::from_secs(3);
-/// By how many others a call is tried where a path is cut.
+/// The maximum number of relay nodes to try when the direct link is down.
 const MAX_WAYS: usize = 3;
 
 impl Fleet {
@@ -39,7 +39,7 @@ impl Fleet {
         self.view().member(node).is_some()
     }
 
-    /// The live nodes but this one.
+    /// Returns the IDs of all other live nodes.
     pub fn others(&self) -> Vec<NodeId> {
         let view = self.view();
         view.live_peers()
@@ -47,28 +47,29 @@ impl Fleet {
             .collect()
     }
 
-    /// Adds to `known` what all other live nodes answer. Returns why some do not, in words.
+    /// Runs `query` concurrently for all live peers and appends their items to `results`. Returns the errors of the
+    /// peers that failed.
     pub async fn ask_others<T, A: Future<Output = Result<Vec<T>, String>>>(
         &self,
-        ask: impl Fn(NodeId) -> A,
-        known: &mut Vec<T>,
+        query: impl Fn(NodeId) -> A,
+        results: &mut Vec<T>,
     ) -> Vec<String> {
-        let mut missing = Vec::new();
-        for answer in join_all(self.others().into_iter().map(ask)).await {
-            match answer {
-                Ok(more) => known.extend(more),
-                Err(why) => missing.push(why),
+        let mut errors = Vec::new();
+        for response in join_all(self.others().into_iter().map(query)).await {
+            match response {
+                Ok(items) => results.extend(items),
+                Err(error) => errors.push(error),
             }
         }
-        missing
+        errors
     }
 
-    /// The live nodes but this one that run an HAProxy.
+    /// Returns the IDs of the live peers that run HAProxy, which excludes witnesses.
     pub fn others_with_haproxy(&self) -> Vec<NodeId> {
         let view = self.view();
-        let others = view.live_peers();
-        let others = others.filter(|member| !member.report.is_witness);
-        others.map(|member| member.report.id.clone()).collect()
+        let peers = view.live_peers();
+        let peers = peers.filter(|member| !member.report.is_witness);
+        peers.map(|member| member.report.id.clone()).collect()
     }
 
     fn place(&self, node: &NodeId) -> Result<Place, Failure> {
@@ -76,13 +77,13 @@ impl Fleet {
             return Ok(Place::Here);
         }
         let view = self.view();
-        // Whoever has just died is suspect for a moment, too.
-        let is_cut_off = |member: &Member| member.cut_off_for().is_some_and(|cut| cut > CUT_FOR);
+        // A node that has just crashed also looks partitioned for a moment, so wait before relaying.
+        let is_cut_off = |member: &Member| member.cut_off_for().is_some_and(|downtime| downtime > CUT_FOR);
         if view.member(node).is_some_and(is_cut_off) {
             let peers = view.live_peers().filter(|member| !is_cut_off(member));
             let peers = peers.filter(|member| member.link == Some(LinkState::Connected));
-            let ways = peers.filter_map(|member| self.cluster.channel(&member.report.id).ok());
-            return Ok(Place::Around(node.clone(), ways.take(MAX_WAYS).collect()));
+            let relays = peers.filter_map(|member| self.cluster.channel(&member.report.id).ok());
+            return Ok(Place::Around(node.clone(), relays.take(MAX_WAYS).collect()));
         }
         let channel = peers::channel(&self.cluster, node)?;
         Ok(Place::There(node.clone(), channel))

@@ -22,9 +22,8 @@ use crate::vault::Vault;
 /// This node's handle on the fleet. Clones share all caches.
 #[derive(Clone)]
 pub struct Fleet {
-    /// The name of the fleet.
     pub name: FleetName,
-    /// This node.
+    /// The ID of this node.
     pub node: NodeId,
     /// Membership, leadership and replication.
     pub cluster: Cluster,
@@ -61,7 +60,8 @@ impl Fleet {
         }
     }
 
-    /// What some nodes run in place of the newest spec: who they are, and the text.
+    /// Returns the current rollout and the text of its candidate spec, which the canaries run instead of the newest
+    /// spec.
     pub fn rollout(&self) -> Option<(Arc<Rollout>, String)> {
         let spec = self.specs.document()?;
         let overrides = self.overrides.holding();
@@ -71,53 +71,53 @@ impl Fleet {
         Some((Arc::clone(rollout), text))
     }
 
-    /// What has gone out in waves and is the fleet's spec now, while that is watched.
+    /// Returns the rollout whose candidate was promoted to the current spec, while that spec is still being monitored.
     pub fn promoted(&self) -> Option<Rollout> {
-        let stamp = self.specs.document()?.stamp();
+        let spec_id = self.specs.document()?.stamp();
         let rollout = self.overrides.holding().rollout;
-        let mut rollout = Rollout::clone(&*rollout.filter(|rollout| rollout.has_become(stamp))?);
+        let mut rollout = Rollout::clone(&*rollout.filter(|rollout| rollout.has_become(spec_id))?);
         if let Some(plan) = &mut rollout.plan {
-            plan.promoted = Some(stamp.revision);
+            plan.promoted = Some(spec_id.revision);
         }
         Some(rollout)
     }
 
-    /// A revision of the line, or one that lost in a conflict; the newest if none is named.
+    /// Returns a spec revision from the history, or one that lost a conflict. Defaults to the newest revision.
     pub fn revision(&self, revision: Option<Revision>) -> Result<Arc<Document>, Failure> {
         let Some(revision) = revision else {
             return self.specs.document().ok_or(Failure::NoSpec);
         };
         let kind = DocumentKind::Spec;
-        let found = self.cluster.revision(kind, revision);
-        if let Some(document) = found.map_err(|error| store_failure(&error))? {
+        let stored = self.cluster.revision(kind, revision);
+        if let Some(document) = stored.map_err(|error| store_failure(&error))? {
             return Ok(Arc::new(document));
         }
         let unknown = || Failure::UnknownRevision(revision);
-        let lost = self.cluster.conflicts(kind);
-        let mut lost = lost.iter().map(|conflict| conflict.header.stamp);
-        let stamp = lost
-            .find(|stamp| stamp.revision == revision)
+        let conflicts = self.cluster.conflicts(kind);
+        let mut conflicts = conflicts.iter().map(|conflict| conflict.header.stamp);
+        let id = conflicts
+            .find(|id| id.revision == revision)
             .ok_or_else(unknown)?;
-        let document = self.cluster.stamped(kind, stamp);
+        let document = self.cluster.stamped(kind, id);
         let document = document.map_err(|error| store_failure(&error))?;
         document.map(Arc::new).ok_or_else(unknown)
     }
 
-    /// The revisions of `kind` that lost in a conflict and that nobody has dismissed, newest first.
+    /// Returns the revisions of `kind` that lost a conflict and have not been dismissed, newest first.
     pub fn conflicts_of(&self, kind: DocumentKind) -> Vec<Header> {
         let overrides = self.overrides.newest().value;
-        let lost = self.cluster.conflicts(kind);
-        let lost = lost.iter().rev().map(|conflict| &conflict.header);
-        let lost = lost.filter(|header| overrides.dismissal(kind, header.stamp).is_none());
-        lost.cloned().collect()
+        let conflicts = self.cluster.conflicts(kind);
+        let conflicts = conflicts.iter().rev().map(|conflict| &conflict.header);
+        let conflicts = conflicts.filter(|header| overrides.dismissal(kind, header.stamp).is_none());
+        conflicts.cloned().collect()
     }
 
-    /// Those that somebody has dismissed, newest first.
+    /// Returns the dismissed conflicts of `kind` and who dismissed them, newest first.
     pub fn dismissed_of(&self, kind: DocumentKind) -> Vec<(Header, Provenance)> {
         let overrides = self.overrides.newest().value;
-        let lost = self.cluster.conflicts(kind);
-        let lost = lost.iter().rev().map(|conflict| &conflict.header);
-        let dismissed = lost.filter_map(|header| {
+        let conflicts = self.cluster.conflicts(kind);
+        let conflicts = conflicts.iter().rev().map(|conflict| &conflict.header);
+        let dismissed = conflicts.filter_map(|header| {
             let dismissal = overrides.dismissal(kind, header.stamp)?;
             Some((header.clone(), dismissal.provenance.clone()))
         });
@@ -125,7 +125,7 @@ impl Fleet {
     }
 }
 
-/// Reports a failure of the store to a caller.
+/// Converts a store error to an API failure.
 pub fn store_failure(error: &StoreError) -> Failure {
     Failure::Internal(with_causes(error))
 }
