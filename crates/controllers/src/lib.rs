@@ -10,7 +10,7 @@
     test,
     allow(
         clippy::disallowed_methods,
-        reason = "tests have directories of their own"
+        reason = "tests use temporary directories"
     )
 )]
 

@@ -68,6 +68,6 @@ impl<R, S> TaskHandle<R, S> {
 /// What a leader answers whose loops have not begun yet: the call is made again.
 pub(crate) fn has_just_begun() -> Failure {
     Failure::NoLeader {
-        reason: "the leader has just begun".to_owned(),
+        reason: "the new leader is not ready yet".to_owned(),
     }
 }

@@ -81,7 +81,7 @@ impl MembersController {
     }
 
     async fn take(&self, step: &Step, force: bool) -> Outcome {
-        tracing::info!(?step, "who is in the fleet changes");
+        tracing::info!(?step, "changing the fleet's membership");
         let author = self.author();
         let rewrite = |stored: &Overrides| Ok(rewrite(stored, step, &author, now_ms()));
         match self
@@ -99,13 +99,13 @@ impl MembersController {
             // There may be another, which the next round finds.
             Ok(_) => Outcome::Deferred {
                 until: Instant::now(),
-                reason: "somebody else may have to be taken in or removed",
+                reason: "more nodes may need to be readmitted or removed",
             },
             Err(UpdateError::Write(WriteError::NotLeader { .. } | WriteError::Overtaken)) => {
-                Outcome::Inert("another node has begun to lead")
+                Outcome::Inert("another node became the leader")
             }
             Err(UpdateError::Write(WriteError::NoMajority { .. })) => {
-                Outcome::Inert("there is no majority, without which nobody is removed")
+                Outcome::Inert("removing a node requires a quorum")
             }
             Err(error) => Outcome::Failed(with_causes(&error)),
         }
@@ -133,7 +133,7 @@ impl LeaderTask for MembersController {
             return self.recover_quorum().await;
         }
         if !view.has_majority() {
-            return Outcome::Inert("there is no majority, without which nobody is removed");
+            return Outcome::Inert("removing a node requires a quorum");
         }
         if let Err(error) = self.fleet.cluster.draw_origin(&self.author()).await {
             return Outcome::Failed(with_causes(&error));
@@ -142,7 +142,7 @@ impl LeaderTask for MembersController {
             return Outcome::Done;
         };
         if !self.fleet.overrides.is_settled(&self.author()).await {
-            return Outcome::later(UNSETTLED, "no majority is known to have the last change");
+            return Outcome::later(UNSETTLED, "waiting for a quorum to store the last change");
         }
         self.take(&step, false).await
     }
@@ -205,7 +205,7 @@ impl Steady {
             if ahead.unsigned_abs() > JUMP_MS {
                 tracing::warn!(
                     seconds = ahead / 1_000,
-                    "this machine's clock has jumped: nobody is forgotten by it"
+                    "the system clock jumped; suspending the expiry of dead nodes"
                 );
                 self.jumped_at = Some(now);
             }
@@ -227,9 +227,9 @@ mod tests {
             steady.is_for(day, now, clock_s * 1_000)
         };
         assert!(look(0, 0) && look(5, 5) && look(10, 18));
-        assert!(!look(15, 900_000), "a jump ahead");
+        assert!(!look(15, 900_000), "forward jump");
         assert!(!look(86_400, 986_385));
         assert!(look(86_420, 986_405));
-        assert!(!look(86_425, 0), "a jump back");
+        assert!(!look(86_425, 0), "backward jump");
     }
 }

@@ -59,7 +59,7 @@ impl Instances {
                 if is_whole { INTERVAL } else { RETRY }
             }
             Err(_) => {
-                tracing::warn!("EC2 is slow to say whether instances are terminated");
+                tracing::warn!("timed out querying EC2 for terminated instances");
                 RETRY
             }
         };
@@ -89,7 +89,7 @@ impl Instances {
                 Err(error) => {
                     is_whole = false;
                     let error = with_causes(&error);
-                    tracing::warn!(error, "whether instances are terminated is not known");
+                    tracing::warn!(error, "failed to query EC2 for terminated instances");
                 }
             }
         }

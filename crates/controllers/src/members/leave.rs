@@ -66,7 +66,7 @@ pub async fn leave<A: Admin>(
     if fleet.others().is_empty() {
         return Err(Failure::LastNode(fleet.node.clone()).into());
     }
-    tracing::info!(by = author, "this node leaves the fleet");
+    tracing::info!(by = author, "leaving the fleet");
     fleet.cluster.resign(Some(UNFIT));
     match have_it_written(fleet, client, &request).await {
         Ok(written) => {
@@ -77,7 +77,7 @@ pub async fn leave<A: Admin>(
             Ok(Response::new(written))
         }
         Err(failure) => {
-            tracing::warn!(%failure, "this node stays in the fleet");
+            tracing::warn!(%failure, "failed to leave the fleet");
             fleet.cluster.resign(None);
             Err(failure.into())
         }
@@ -91,7 +91,7 @@ pub async fn accept(
 ) -> Answer<v1::WriteOverrideResponse> {
     let node = caller(&request)?.via.clone();
     let node = node.ok_or_else(|| Failure::NoLeader {
-        reason: format!("{} leads again while it leaves", local.fleet.node),
+        reason: format!("{} became the leader again while leaving", local.fleet.node),
     })?;
     let (note, author) = (note(&request), author(&request)?);
     note.about(node.as_str());
@@ -109,7 +109,8 @@ async fn hear_unfit(fleet: &Fleet, node: &NodeId) -> Result<(), Failure> {
     let heard = tokio::time::timeout(HEARING, heard).await;
     heard.map(drop).map_err(|_| {
             Failure::TimedOut(format!(
-                "{node} has not said that it is leaving, so it stays: `hafleet node leave {node}` has it leave"
+                "{node} has not announced that it is leaving and remains a member; run `hafleet \
+                 node leave {node}` to remove it"
             ))
         })
 }
@@ -124,7 +125,7 @@ async fn have_it_written<A: Admin>(
     let yielded = view.wait_for(|view| !view.leadership.is_leader());
     if tokio::time::timeout(YIELDING, yielded).await.is_err() {
         return Err(Failure::TimedOut(
-            "this node leads and does not yield; try again".to_owned(),
+            "this node is the leader and did not step down; try again".to_owned(),
         ));
     }
     let own = view.borrow().own().map(|own| own.report.generation);
@@ -138,7 +139,7 @@ async fn have_it_written<A: Admin>(
     let written = written.into_inner();
     if !written.committed && !leave.force_without_majority {
         return Err(Failure::TimedOut(format!(
-            "only {} have stored that {} leaves, no majority; it stays, try again",
+            "no quorum: only {} stored the removal of {}, which remains a member; try again",
             written.stored_by.join(", "),
             fleet.node
         )));

@@ -65,9 +65,9 @@ impl Departure {
         Self {
             node: node.to_string(),
             seen: BTreeMap::new(),
-            names: Names::Unknown("the leader has not answered".to_owned()),
+            names: Names::Unknown("no response from the leader yet".to_owned()),
             addresses: Vec::new(),
-            clients: Clients::Unknown("it has not answered".to_owned()),
+            clients: Clients::Unknown("no response from the node yet".to_owned()),
         }
     }
 
@@ -104,7 +104,7 @@ impl Departure {
         }
         if name.published.is_empty() && name.changed_at.is_none() {
             seen.out_since = None;
-            let words = format!("{} was not read yet", name.name);
+            let words = format!("{} has not been read yet", name.name);
             return Names::Unknown(with_reasons(&words, &name.held_back));
         }
         let since = match (seen.out_since, &name.changed_at, &name.in_sync_at) {
@@ -130,7 +130,7 @@ impl Departure {
     pub(super) fn see_node(&mut self, detail: &v1::NodeDetail) {
         self.clients = match detail.connections() {
             Some(connections) => Clients::Connected(connections),
-            None => Clients::Unknown("its HAProxy does not answer".to_owned()),
+            None => Clients::Unknown("its HAProxy is not responding".to_owned()),
         };
     }
 
@@ -180,24 +180,24 @@ impl Departure {
     fn words(&self) -> String {
         let node = &self.node;
         let names = match &self.names {
-            Names::Unknown(why) => format!("whether {node} is in DNS is not known ({why})"),
+            Names::Unknown(why) => format!("the DNS status of {node} is unknown ({why})"),
             Names::Published(what) => format!("{node} is in DNS: {what}"),
             Names::OnTheirWay(name) => {
-                format!("{node} is out of DNS, and name servers are being told ({name})")
+                format!("{node} is out of DNS, and the change is propagating ({name})")
             }
             Names::Kept(left) => format!(
-                "{node} is out of DNS, and resolvers may keep it for up to {} s",
+                "{node} is out of DNS, and resolvers may cache it for up to {} s",
                 in_steps(*left).as_secs()
             ),
             Names::Out => format!("{node} is out of DNS"),
             Names::NothingPublished => {
                 format!(
-                    "hafleet does not publish {node} in DNS: take it out of your own DNS or balancer"
+                    "hafleet does not publish {node} in DNS: remove it from your own DNS or load balancer"
                 )
             }
         };
         let clients = match &self.clients {
-            Clients::Unknown(why) => format!("its connections are not known ({why})"),
+            Clients::Unknown(why) => format!("its connection count is unknown ({why})"),
             Clients::Connected(0) => "no connections are left".to_owned(),
             Clients::Connected(1) => "1 connection is left".to_owned(),
             Clients::Connected(count) => format!("{count} connections are left"),
@@ -205,7 +205,7 @@ impl Departure {
         match self.addresses.as_slice() {
             [] => format!("{names}; {clients}"),
             addresses => format!(
-                "{node} still has {}; {names}; {clients}",
+                "{node} still holds {}; {names}; {clients}",
                 addresses.join(", ")
             ),
         }
@@ -308,9 +308,9 @@ mod tests {
             ..name(&["lb2"])
         };
         departure.see_names(&list(vec![on_its_way]), start);
-        assert!(departure.words().contains("being told"), "{departure:?}");
+        assert!(departure.words().contains("is propagating"), "{departure:?}");
         departure.see_names(&list(vec![name(&["lb2"])]), start);
-        assert!(departure.words().contains("keep it for up to 30 s"));
+        assert!(departure.words().contains("cache it for up to 30 s"));
         // Another change of the name, such as that of another node, does not begin it anew.
         let changed = v1::DnsName {
             in_sync_at: None,
@@ -343,7 +343,7 @@ mod tests {
         departure.see_addresses(at("lb1"));
         assert!(!departure.is_over(), "{departure:?}");
         let words = departure.words();
-        assert!(words.starts_with("lb1 still has 192.0.2.9; "), "{words}");
+        assert!(words.starts_with("lb1 still holds 192.0.2.9; "), "{words}");
         departure.see_addresses(at("lb2"));
         assert!(departure.is_over(), "{departure:?}");
     }
@@ -423,9 +423,9 @@ mod tests {
         assert!(!departure.is_over());
         assert_eq!(
             departure.words(),
-            "hafleet does not publish lb1 in DNS: take it out of your own DNS or balancer; 3 connections are left"
+            "hafleet does not publish lb1 in DNS: remove it from your own DNS or load balancer; 3 connections are left"
         );
         departure.see_node(&v1::NodeDetail::default());
-        assert!(departure.words().contains("not known"), "{departure:?}");
+        assert!(departure.words().contains("is unknown"), "{departure:?}");
     }
 }
