@@ -1,5 +1,7 @@
-//! What the leader tells everybody of its work that does not go as the spec wants: names that are not in DNS, sources that do not
-//! answer. `hafleet status` and alerts then say it, whichever agent is asked.
+//! Reports persistent faults of leader tasks through gossip, such as unpublished DNS records or failing discovery
+//! sources.
+//!
+//! Every agent can then show them in `hafleet status` and in alerts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,13 +11,15 @@ use hafleet_kit::abridged;
 use hafleet_model::report::MachineTrouble;
 use tokio::time::Instant;
 
-/// What is over sooner is nobody's business: a spec that was just applied, a call that is tried again.
+/// How long a condition must persist before it is reported. This hides transient faults, such as those caused by a
+/// newly applied spec or a retried call.
 const LASTING: Duration = Duration::from_secs(10);
 
-/// How often other words about the same are told. Some count seconds.
+/// The minimum interval between updates of a condition's message. Some messages contain an elapsed time and change
+/// every second.
 const AGAIN: Duration = Duration::from_secs(60);
 
-/// What is told of one part of the leader's work.
+/// Debounces the conditions of one leader task and publishes them in the node's report.
 pub(crate) struct ConditionReporter {
     cluster: Cluster,
     kinds: &'static [MachineTrouble],
@@ -34,46 +38,46 @@ impl ConditionReporter {
         }
     }
 
-    /// Tells what of `found` has lasted for a while, and takes back what is over.
-    pub(crate) fn tell(&mut self, found: &BTreeMap<MachineTrouble, String>) {
+    /// Reports the `current` conditions that have persisted long enough, and clears those that are resolved.
+    pub(crate) fn tell(&mut self, current: &BTreeMap<MachineTrouble, String>) {
         let now = Instant::now();
-        self.since.retain(|kind, _| found.contains_key(kind));
-        let mut is_other = false;
+        self.since.retain(|kind, _| current.contains_key(kind));
+        let mut has_changed = false;
         for kind in self.kinds {
-            let Some(words) = found.get(kind) else {
-                is_other |= self.told.remove(kind).is_some();
+            let Some(message) = current.get(kind) else {
+                has_changed |= self.told.remove(kind).is_some();
                 continue;
             };
             let since = *self.since.entry(*kind).or_insert(now);
             let is_due = match self.told.get(kind) {
                 None => now.saturating_duration_since(since) >= LASTING,
-                Some((told, at)) => told != words && now.saturating_duration_since(*at) >= AGAIN,
+                Some((reported, at)) => reported != message && now.saturating_duration_since(*at) >= AGAIN,
             };
             if is_due {
-                self.told.insert(*kind, (words.clone(), now));
-                is_other = true;
+                self.told.insert(*kind, (message.clone(), now));
+                has_changed = true;
             }
         }
-        if !is_other {
+        if !has_changed {
             return;
         }
-        let (kinds, told) = (self.kinds, &self.told);
+        let (kinds, reported) = (self.kinds, &self.told);
         self.cluster.report(|report| {
             report.troubles.retain(|kind, _| !kinds.contains(kind));
-            let told = told.iter().map(|(kind, (words, _))| (*kind, words.clone()));
-            report.troubles.extend(told);
+            let reported = reported.iter().map(|(kind, (message, _))| (*kind, message.clone()));
+            report.troubles.extend(reported);
         });
     }
 }
 
-/// Describes each kind by the names of its subjects and the reason for the first.
+/// Formats one message per kind of condition: the names of the affected objects, and the reason for the first of them.
 pub(crate) fn with_reasons<T: AsRef<str>>(
     kinds: [(MachineTrouble, &[(T, T)]); 2],
 ) -> BTreeMap<MachineTrouble, String> {
-    let told = kinds.into_iter().filter_map(|(kind, found)| {
-        let (_, why) = found.first()?;
-        let names = abridged(found.iter().map(|(name, _)| name.as_ref()), 1);
-        Some((kind, format!("{names}: {}", why.as_ref())))
+    let messages = kinds.into_iter().filter_map(|(kind, affected)| {
+        let (_, reason) = affected.first()?;
+        let names = abridged(affected.iter().map(|(name, _)| name.as_ref()), 1);
+        Some((kind, format!("{names}: {}", reason.as_ref())))
     });
-    told.collect()
+    messages.collect()
 }

@@ -10,7 +10,7 @@ pub(crate) struct Ec2Instance {
 }
 
 impl Ec2Instance {
-    /// The instance of a node, if it says which, or is named like it.
+    /// Returns the instance that a node reports. Falls back to the node ID if that is an instance ID.
     pub(crate) fn of(report: &NodeReport) -> Option<Self> {
         let id = report.id.as_str();
         match &report.instance {

@@ -1,11 +1,14 @@
-//! The features of an agent. Each directory holds a feature's control loop (`controller`), RPC handlers (`rpc`) and status.
+//! The controllers of an agent, one module per feature.
 //!
-//! The features are [`blocklist`], [`certificates`], [`discovery`], [`dns`], [`members`], [`overrides`], [`rate_limits`] and [`virtual_ip`].
-//! Their leader tasks share:
+//! A controller consists of a control loop (`controller`), RPC handlers (`rpc`) and status reporting. Most loops run
+//! only on the leader. The `hafleet-agent` crate starts the loops and routes RPCs to the handlers.
+//!
+//! The features are [`blocklist`], [`certificates`], [`discovery`], [`dns`], [`members`], [`overrides`],
+//! [`rate_limits`] and [`virtual_ip`]. Their leader tasks share these modules:
 //!
 //! - [`task_handle`]: the channel from RPC handlers to a task.
-//! - [`conditions`]: lasting faults, reported through gossip.
-//! - [`fitness`] and [`access_probe`]: the handover of leadership to a node that can do the work.
+//! - [`conditions`]: persistent faults, reported through gossip.
+//! - [`fitness`] and [`access_probe`]: the transfer of leadership to a node that can do the work.
 #![cfg_attr(
     test,
     allow(

@@ -1,14 +1,14 @@
-//! The way from API calls to a loop that works while this node leads: requests to the loop, and its status.
+//! The channel between RPC handlers and a leader task.
 
 use hafleet_api::Failure;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot, watch};
 
-/// Requests that wait for the loop, and what it last said of itself.
+/// A leader task's queue of pending requests (`R`) and its latest status (`S`).
 pub struct TaskHandle<R, S> {
     requests: Mutex<Vec<R>>,
     asked: Notify,
-    /// None while this node does not lead.
+    /// `None` while this node is not the leader.
     status: watch::Sender<Option<S>>,
 }
 
@@ -23,20 +23,20 @@ impl<R, S> Default for TaskHandle<R, S> {
 }
 
 impl<R, S> TaskHandle<R, S> {
-    /// Leaves a request for the loop's next round.
+    /// Queues a request for the task's next iteration.
     pub fn ask(&self, request: R) {
         self.requests.lock().push(request);
         self.asked.notify_one();
     }
 
-    /// Does the same, and waits for the answer; none where the loop does not lead, or no longer.
+    /// Queues a request and waits for the response. Returns `None` if this node is not the leader or loses leadership.
     pub async fn answer<T>(&self, request: impl FnOnce(oneshot::Sender<T>) -> R) -> Option<T> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         self.ask(request(reply));
-        answer.await.ok()
+        response.await.ok()
     }
 
-    /// What the loop last said of itself; none while this node does not lead.
+    /// Returns the task's latest status, or `None` while this node is not the leader.
     pub fn status(&self) -> Option<S>
     where
         S: Clone,
@@ -44,17 +44,18 @@ impl<R, S> TaskHandle<R, S> {
         self.status.borrow().clone()
     }
 
-    /// Takes all requests. Whoever waits for one that is dropped is told that this node does not lead.
+    /// Removes and returns all queued requests. Dropping a request signals to its caller that this node is not the
+    /// leader.
     pub fn take(&self) -> Vec<R> {
         std::mem::take(&mut *self.requests.lock())
     }
 
-    /// Resolves when a request was left since the last time. Cancel-safe.
+    /// Waits until a request has been queued since the previous call. Cancel-safe.
     pub(crate) async fn asked(&self) {
         self.asked.notified().await;
     }
 
-    /// Clears the status, and tells all waiting callers that this node does not lead.
+    /// Clears the status and drops all queued requests, so that their callers learn that this node is not the leader.
     pub(crate) fn close(&self) {
         self.show(None);
         drop(self.take());
@@ -65,7 +66,7 @@ impl<R, S> TaskHandle<R, S> {
     }
 }
 
-/// What a leader answers whose loops have not begun yet: the call is made again.
+/// Returns the retryable error for a new leader whose tasks have not started yet.
 pub(crate) fn has_just_begun() -> Failure {
     Failure::NoLeader {
         reason: "the new leader is not ready yet".to_owned(),

@@ -1,8 +1,9 @@
-//! The loop by which the leader keeps the fleet to those who are in it: nodes that come back are taken in again, and those
-//! that will not return are removed.
+//! The leader task that maintains the membership: it readmits nodes that return, and removes those that are permanently
+//! gone.
 //!
-//! A removal needs a quorum, so that the two sides of a partition never both shrink to themselves. The exception is a fleet whose
-//! lost majority was replaced by new nodes: EC2 proves that a terminated instance is on no side of a partition.
+//! A removal needs a quorum, so that the two sides of a partition can never both shrink the fleet to themselves. The
+//! exception is a fleet whose lost majority was replaced by new nodes: EC2 proves that a terminated instance is on
+//! neither side of a partition.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,18 +21,18 @@ use tokio::time::Instant;
 use super::instances::Instances;
 use super::plan::{self, Step};
 
-/// The view wakes it; the timer is for those who are dead for longer and longer, and for EC2.
+/// View changes wake the task. The timer handles retention expiry and EC2 polling.
 pub const PACE: Pace = Pace::every_ms(5_000).backoff_ms(2_000, 30_000);
 
-/// Until the last change is looked at again, where no majority is known to have it.
+/// The retry delay while the last change is not known to be stored by a quorum.
 const UNSETTLED: Duration = Duration::from_secs(2);
 
-/// Who is in the fleet, as the leader's work.
+/// The leader task that readmits and removes nodes.
 pub struct MembersController {
     fleet: Fleet,
     view: watch::Receiver<Arc<View>>,
     instances: Instances,
-    /// How long the dead are kept.
+    /// How long a dead node remains a member.
     retention: Duration,
     clock: Steady,
 }
@@ -48,15 +49,15 @@ impl MembersController {
         }
     }
 
-    /// The next step, after EC2 was asked of those who are missed.
+    /// Queries EC2 about the dead members and returns the next membership change.
     async fn next(&mut self) -> Option<Step> {
         let view = Arc::clone(&self.view.borrow_and_update());
-        let missed = plan::missed_instances(&view);
-        let terminated = self.instances.terminated(missed).await;
+        let dead = plan::missed_instances(&view);
+        let terminated = self.instances.terminated(dead).await;
         let removed = &self.fleet.overrides.newest().value.removed;
-        let is_steady = self.clock.is_for(self.retention, Instant::now(), now_ms());
-        let is_right = !clocks::apart(&view).contains_key(&self.fleet.node);
-        let retention = match is_steady && is_right {
+        let is_clock_stable = self.clock.is_for(self.retention, Instant::now(), now_ms());
+        let is_clock_in_sync = !clocks::apart(&view).contains_key(&self.fleet.node);
+        let retention = match is_clock_stable && is_clock_in_sync {
             true => self.retention,
             false => Duration::MAX,
         };
@@ -75,15 +76,15 @@ impl MembersController {
             .terminated(plan::missed_instances(&view))
             .await;
         match plan::recovery(&view, terminated) {
-            Some(step) => self.take(&step, true).await,
+            Some(change) => self.take(&change, true).await,
             None => Outcome::Inert("the new nodes are not admitted, so there is no quorum"),
         }
     }
 
-    async fn take(&self, step: &Step, force: bool) -> Outcome {
-        tracing::info!(?step, "changing the fleet's membership");
+    async fn take(&self, change: &Step, force: bool) -> Outcome {
+        tracing::info!(step = ?change, "changing the fleet's membership");
         let author = self.author();
-        let rewrite = |stored: &Overrides| Ok(rewrite(stored, step, &author, now_ms()));
+        let rewrite = |stored: &Overrides| Ok(rewrite(stored, change, &author, now_ms()));
         match self
             .fleet
             .overrides
@@ -96,7 +97,7 @@ impl MembersController {
             )
             .await
         {
-            // There may be another, which the next round finds.
+            // More changes may be due, so run again immediately.
             Ok(_) => Outcome::Deferred {
                 until: Instant::now(),
                 reason: "more nodes may need to be readmitted or removed",
@@ -138,20 +139,20 @@ impl LeaderTask for MembersController {
         if let Err(error) = self.fleet.cluster.draw_origin(&self.author()).await {
             return Outcome::Failed(with_causes(&error));
         }
-        let Some(step) = self.next().await else {
+        let Some(change) = self.next().await else {
             return Outcome::Done;
         };
         if !self.fleet.overrides.is_settled(&self.author()).await {
             return Outcome::later(UNSETTLED, "waiting for a quorum to store the last change");
         }
-        self.take(&step, false).await
+        self.take(&change, false).await
     }
 }
 
-/// `stored` after `step`; none when it is so already.
-fn rewrite(stored: &Overrides, step: &Step, author: &str, now_ms: i64) -> Option<OverridesUpdate> {
+/// Applies `change` to `stored`. Returns `None` if it is already in effect.
+fn rewrite(stored: &Overrides, change: &Step, author: &str, now_ms: i64) -> Option<OverridesUpdate> {
     let mut overrides = stored.clone();
-    let comment = match step {
+    let comment = match change {
         Step::TakeIn { node } => {
             let removal = overrides.removed.remove(node)?;
             format!("{node} is back, and was {}", removal.reason.as_str())
@@ -185,11 +186,13 @@ fn rewrite(stored: &Overrides, step: &Step, author: &str, now_ms: i64) -> Option
     Some(OverridesUpdate::new(overrides, comment))
 }
 
-/// A clock that is this much further than time has passed has jumped: it was set, or the machine slept.
+/// The difference between elapsed wall-clock and monotonic time above which the clock counts as having jumped, because
+/// it was set or the machine was suspended.
 const JUMP_MS: u64 = 10_000;
 
-/// The machine's clock since this node began to look at it. Nodes are noted as last seen by that clock, so after a jump it does not
-/// tell for how long one has been dead.
+/// Detects jumps of the wall clock.
+///
+/// Last-seen times use the wall clock, so after a jump they do not show how long a node has been dead.
 #[derive(Debug, Default)]
 struct Steady {
     last: Option<(Instant, i64)>,
@@ -197,14 +200,15 @@ struct Steady {
 }
 
 impl Steady {
-    /// Looks at the clock, which shows `now_ms` at `now`: whether it has not jumped for `span`.
+    /// Records that the wall clock shows `now_ms` at `now`, and returns whether no jump was detected within the last
+    /// `span`.
     fn is_for(&mut self, span: Duration, now: Instant, now_ms: i64) -> bool {
         if let Some((at, ms)) = self.last.replace((now, now_ms)) {
-            let passed = i64::try_from((now - at).as_millis()).unwrap_or(i64::MAX);
-            let ahead = now_ms.saturating_sub(ms).saturating_sub(passed);
-            if ahead.unsigned_abs() > JUMP_MS {
+            let elapsed_ms = i64::try_from((now - at).as_millis()).unwrap_or(i64::MAX);
+            let drift_ms = now_ms.saturating_sub(ms).saturating_sub(elapsed_ms);
+            if drift_ms.unsigned_abs() > JUMP_MS {
                 tracing::warn!(
-                    seconds = ahead / 1_000,
+                    seconds = drift_ms / 1_000,
                     "the system clock jumped; suspending the expiry of dead nodes"
                 );
                 self.jumped_at = Some(now);
@@ -219,17 +223,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn after_a_jump_a_whole_span_has_to_pass() {
+    fn clock_is_unstable_for_a_full_span_after_a_jump() {
         let (start, day) = (Instant::now(), Duration::from_secs(86_400));
-        let mut steady = Steady::default();
-        let mut look = |seconds: u64, clock_s: i64| {
+        let mut detector = Steady::default();
+        let mut is_stable = |seconds: u64, clock_s: i64| {
             let now = start + Duration::from_secs(seconds);
-            steady.is_for(day, now, clock_s * 1_000)
+            detector.is_for(day, now, clock_s * 1_000)
         };
-        assert!(look(0, 0) && look(5, 5) && look(10, 18));
-        assert!(!look(15, 900_000), "forward jump");
-        assert!(!look(86_400, 986_385));
-        assert!(look(86_420, 986_405));
-        assert!(!look(86_425, 0), "backward jump");
+        assert!(is_stable(0, 0) && is_stable(5, 5) && is_stable(10, 18));
+        assert!(!is_stable(15, 900_000), "forward jump");
+        assert!(!is_stable(86_400, 986_385));
+        assert!(is_stable(86_420, 986_405));
+        assert!(!is_stable(86_425, 0), "backward jump");
     }
 }

@@ -1,4 +1,4 @@
-//! The question to EC2 which of the missing nodes are terminated.
+//! Queries EC2 to find out which dead nodes have been terminated.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,18 +10,20 @@ use tokio::time::Instant;
 
 use crate::instance::Ec2Instance;
 
-/// How often EC2 is asked while nodes are missed. AWS meters calls.
+/// The interval between queries while any node is dead. AWS rate-limits API calls.
 const INTERVAL: Duration = Duration::from_secs(30);
-/// When it is asked again after it did not answer.
+/// The delay after a failed query.
 const RETRY: Duration = Duration::from_secs(5);
-/// How long it may take in all.
+/// The timeout for querying all regions.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What EC2 said of instances. Only an answer says that one is terminated: an error says nothing, and neither does it that
-/// an instance is not in the answer.
+/// Tracks which dead nodes EC2 reports as terminated.
+///
+/// Only an explicit `terminated` state counts. An error, or an instance that is missing from the response, proves
+/// nothing.
 pub(super) struct Instances {
     ec2: Arc<dyn AskEc2>,
-    /// Of whom it was asked last, and when it may be asked of them again.
+    /// The earliest time at which the last query may be repeated, and the instances that it covered.
     asked: Option<(Instant, BTreeMap<Ec2Instance, NodeId>)>,
     terminated: BTreeSet<NodeId>,
 }
@@ -39,60 +41,61 @@ impl Instances {
         }
     }
 
-    /// Those of `missed` whose instance is terminated. EC2 is asked when somebody is missed, and not too often.
+    /// Returns the nodes in `dead` whose instances are terminated. Queries EC2 only if `dead` is not empty, and has
+    /// changed or is due for another query.
     pub(super) async fn terminated(
         &mut self,
-        missed: BTreeMap<Ec2Instance, NodeId>,
+        dead: BTreeMap<Ec2Instance, NodeId>,
     ) -> &BTreeSet<NodeId> {
         self.terminated
-            .retain(|node| missed.values().any(|missed| missed == node));
+            .retain(|node| dead.values().any(|dead_node| dead_node == node));
         let is_recent = self
             .asked
             .as_ref()
-            .is_some_and(|(until, asked)| Instant::now() < *until && *asked == missed);
-        if missed.is_empty() || is_recent {
+            .is_some_and(|(until, queried)| Instant::now() < *until && *queried == dead);
+        if dead.is_empty() || is_recent {
             return &self.terminated;
         }
-        let pause = match tokio::time::timeout(TIMEOUT, self.ask(&missed)).await {
-            Ok((found, is_whole)) => {
-                self.terminated.extend(found);
-                if is_whole { INTERVAL } else { RETRY }
+        let delay = match tokio::time::timeout(TIMEOUT, self.ask(&dead)).await {
+            Ok((nodes, is_complete)) => {
+                self.terminated.extend(nodes);
+                if is_complete { INTERVAL } else { RETRY }
             }
             Err(_) => {
                 tracing::warn!("timed out querying EC2 for terminated instances");
                 RETRY
             }
         };
-        self.asked = Some((Instant::now() + pause, missed));
+        self.asked = Some((Instant::now() + delay, dead));
         &self.terminated
     }
 
-    /// The terminated, and whether all regions have answered.
-    async fn ask(&self, missed: &BTreeMap<Ec2Instance, NodeId>) -> (BTreeSet<NodeId>, bool) {
+    /// Returns the terminated nodes, and whether all regions responded.
+    async fn ask(&self, dead: &BTreeMap<Ec2Instance, NodeId>) -> (BTreeSet<NodeId>, bool) {
         let mut regions: BTreeMap<Option<String>, BTreeSet<String>> = BTreeMap::new();
-        for asked in missed.keys() {
-            let ids = regions.entry(asked.region.clone()).or_default();
-            ids.insert(asked.id.clone());
+        for instance in dead.keys() {
+            let ids = regions.entry(instance.region.clone()).or_default();
+            ids.insert(instance.id.clone());
         }
         let mut terminated = BTreeSet::new();
-        let mut is_whole = true;
+        let mut is_complete = true;
         for (region, ids) in regions {
             match self.ec2.states(region.as_deref(), &ids).await {
-                Ok(found) => {
-                    let is_over = |(id, state)| (state == "terminated").then_some(id);
-                    let of = |id: String| {
+                Ok(states) => {
+                    let terminated_id = |(id, state)| (state == "terminated").then_some(id);
+                    let node_for = |id: String| {
                         let region = region.clone();
-                        missed.get(&Ec2Instance { region, id }).cloned()
+                        dead.get(&Ec2Instance { region, id }).cloned()
                     };
-                    terminated.extend(found.into_iter().filter_map(is_over).filter_map(of));
+                    terminated.extend(states.into_iter().filter_map(terminated_id).filter_map(node_for));
                 }
                 Err(error) => {
-                    is_whole = false;
+                    is_complete = false;
                     let error = with_causes(&error);
                     tracing::warn!(error, "failed to query EC2 for terminated instances");
                 }
             }
         }
-        (terminated, is_whole)
+        (terminated, is_complete)
     }
 }

@@ -1,4 +1,6 @@
-//! This node's way out of the fleet: it yields, has the leader write down that it left, and lets the agent end.
+//! Graceful removal of this node from the fleet.
+//!
+//! The node gives up leadership, requests that the leader record its removal, and then signals the agent to exit.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,64 +19,65 @@ use tonic::{Request, Response};
 
 use crate::overrides::rpc::write_override;
 
-/// Why a node that is leaving does not lead.
+/// The reason that a leaving node gossips for being unfit to lead.
 const UNFIT: &str = "it is leaving the fleet";
 
-/// How long a leader may take to notice that it is unfit.
+/// How long to wait for this node to step down after it has declared itself unfit.
 const YIELDING: Duration = Duration::from_secs(3);
 
-/// How long it may take until the leader hears that.
+/// How long the leader waits for gossip to show that the leaving node is unfit.
 const HEARING: Duration = Duration::from_secs(5);
 
-/// What the agent ends with once the fleet goes on without this node. Cheap to clone; all clones are one.
+/// Signals the agent to exit once this node has left the fleet. Clones share the same state.
 #[derive(Debug, Clone, Default)]
 pub struct Leaving {
     left: watch::Sender<Option<Left>>,
+    /// Serializes concurrent `LeaveFleet` calls.
     turn: Arc<Mutex<()>>,
 }
 
-/// The fleet goes on without this node.
+/// The result of leaving the fleet, which determines how the agent shuts down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Left {
-    /// Whether HAProxy ends as well.
+    /// Whether the agent stops HAProxy before it exits.
     pub stops_haproxy: bool,
 }
 
 impl Leaving {
-    /// Ends when this node has left.
+    /// Waits until this node has left the fleet.
     pub async fn done(&self) -> Left {
         let mut left = self.left.subscribe();
-        let found = left.wait_for(Option::is_some).await;
-        match found.ok().and_then(|left| *left) {
+        let result = left.wait_for(Option::is_some).await;
+        match result.ok().and_then(|left| *left) {
             Some(left) => left,
             None => std::future::pending().await,
         }
     }
 }
 
-/// Has this node leave the fleet; its agent ends after that.
+/// Handles `LeaveFleet`: removes this node from the fleet, after which the agent exits.
 pub async fn leave<A: Admin>(
     fleet: &Fleet,
     leaving: &Leaving,
     client: &OwnClient<A>,
     request: Request<v1::LeaveFleetRequest>,
 ) -> Answer<v1::WriteOverrideResponse> {
-    let (note, author, request) = received(request)?;
+    let (audit, author, request) = received(request)?;
     this_node(&request.node_id)?;
-    note.about(fleet.node.as_str());
-    let _turn = leaving.turn.lock().await;
+    audit.about(fleet.node.as_str());
+    let _guard = leaving.turn.lock().await;
     if fleet.others().is_empty() {
         return Err(Failure::LastNode(fleet.node.clone()).into());
     }
     tracing::info!(by = author, "leaving the fleet");
     fleet.cluster.resign(Some(UNFIT));
     match have_it_written(fleet, client, &request).await {
-        Ok(written) => {
+        Ok(response) => {
             let stops_haproxy = request.stop_haproxy;
             leaving.left.send_replace(Some(Left { stops_haproxy }));
-            let revision = written.revision.as_ref();
-            note.made(revision.and_then(|info| info.revision.parse().ok()));
-            Ok(Response::new(written))
+            let revision = response.revision.as_ref();
+            audit.made(revision.and_then(|info| info.revision.parse().ok()));
+            Ok(Response::new(response))
         }
         Err(failure) => {
             tracing::warn!(%failure, "failed to leave the fleet");
@@ -84,7 +87,7 @@ pub async fn leave<A: Admin>(
     }
 }
 
-/// Writes down, where this node leads, that the node that calls has left.
+/// Handles `AcceptLeave` on the leader: records that the calling node has left.
 pub async fn accept(
     local: &LocalNode,
     request: Request<v1::AcceptLeaveRequest>,
@@ -100,14 +103,16 @@ pub async fn accept(
     write_override(local, write, None, &note).await
 }
 
-/// Waits until `node` says that it does not lead, as each does that leaves. Agents of 0.2.0 hand on what a person asks here
-/// as if they left themselves.
+/// Waits until `node` reports itself unfit to lead, as every leaving node does.
+///
+/// This confirms that the node really is leaving: agents of version 0.2.0 forward a user's `AcceptLeave` call as if it
+/// were their own.
 async fn hear_unfit(fleet: &Fleet, node: &NodeId) -> Result<(), Failure> {
     let mut view = fleet.cluster.view();
-    let says = |view: &View| view.member(node)?.report.unfit.clone();
-    let heard = view.wait_for(|view| says(view).is_some());
-    let heard = tokio::time::timeout(HEARING, heard).await;
-    heard.map(drop).map_err(|_| {
+    let unfit_reason = |view: &View| view.member(node)?.report.unfit.clone();
+    let unfit = view.wait_for(|view| unfit_reason(view).is_some());
+    let result = tokio::time::timeout(HEARING, unfit).await;
+    result.map(drop).map_err(|_| {
             Failure::TimedOut(format!(
                 "{node} has not announced that it is leaving and remains a member; run `hafleet \
                  node leave {node}` to remove it"
@@ -115,34 +120,34 @@ async fn hear_unfit(fleet: &Fleet, node: &NodeId) -> Result<(), Failure> {
         })
 }
 
-/// Has whoever leads, after this node has yielded, write down that it left.
+/// Waits until this node is not the leader, then requests that the leader record its removal.
 async fn have_it_written<A: Admin>(
     fleet: &Fleet,
     client: &OwnClient<A>,
     leave: &v1::LeaveFleetRequest,
 ) -> Result<v1::WriteOverrideResponse, Failure> {
     let mut view = fleet.cluster.view();
-    let yielded = view.wait_for(|view| !view.leadership.is_leader());
-    if tokio::time::timeout(YIELDING, yielded).await.is_err() {
+    let stepped_down = view.wait_for(|view| !view.leadership.is_leader());
+    if tokio::time::timeout(YIELDING, stepped_down).await.is_err() {
         return Err(Failure::TimedOut(
             "this node is the leader and did not step down; try again".to_owned(),
         ));
     }
-    let own = view.borrow().own().map(|own| own.report.generation);
+    let generation = view.borrow().own().map(|generation| generation.report.generation);
     let request = v1::AcceptLeaveRequest {
-        generation: own.unwrap_or_default(),
+        generation: generation.unwrap_or_default(),
         comment: leave.comment.clone(),
         force_without_majority: leave.force_without_majority,
     };
-    let written = client.clone().accept_leave(request).await;
-    let written = written.map_err(|status| Failure::Answered(Box::new(status)))?;
-    let written = written.into_inner();
-    if !written.committed && !leave.force_without_majority {
+    let response = client.clone().accept_leave(request).await;
+    let response = response.map_err(|status| Failure::Answered(Box::new(status)))?;
+    let response = response.into_inner();
+    if !response.committed && !leave.force_without_majority {
         return Err(Failure::TimedOut(format!(
             "no quorum: only {} stored the removal of {}, which remains a member; try again",
-            written.stored_by.join(", "),
+            response.stored_by.join(", "),
             fleet.node
         )));
     }
-    Ok(written)
+    Ok(response)
 }

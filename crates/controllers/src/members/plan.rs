@@ -1,4 +1,4 @@
-//! What the leader does next about who is in the fleet. Pure: values in, values out.
+//! Plans the leader's next membership change. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,22 +9,23 @@ use hafleet_model::overrides::{Removal, RemovalReason};
 
 use crate::instance::Ec2Instance;
 
-/// One change of who counts. There is one at a time, each stored by a majority before the next: so any two majorities
-/// that follow each other have a node in common.
+/// A single membership change.
+///
+/// A quorum stores each change before the next one starts, so any two consecutive quorums have a node in common.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// A node that was removed is back, and counts again.
+    /// Readmits a removed node that has returned.
     TakeIn { node: NodeId },
-    /// The fleet goes on without a node that is dead.
+    /// Removes a dead node from the fleet.
     Remove {
         node: NodeId,
-        /// Its last run that is known.
+        /// The node's last known generation.
         generation: u64,
         reason: RemovalReason,
     },
 }
 
-/// The next step, at `now_ms`, in milliseconds since 1970.
+/// Returns the next membership change at `now_ms` (Unix time in milliseconds), if any is due.
 pub(crate) fn next(
     view: &View,
     removed: &BTreeMap<NodeId, Removal>,
@@ -32,19 +33,19 @@ pub(crate) fn next(
     retention: Duration,
     now_ms: i64,
 ) -> Option<Step> {
-    let back = view.members.iter().find(|member| is_back(member, removed));
-    if let Some(back) = back {
+    let returned = view.members.iter().find(|member| is_back(member, removed));
+    if let Some(returned) = returned {
         return Some(Step::TakeIn {
-            node: back.report.id.clone(),
+            node: returned.report.id.clone(),
         });
     }
     let mut dead = view.members.iter().filter(|member| is_missed(member));
     dead.find_map(|member| {
-        let unseen_ms = now_ms.saturating_sub(member.last_seen_ms);
-        let unseen = Duration::from_millis(u64::try_from(unseen_ms).unwrap_or_default());
+        let dead_for_ms = now_ms.saturating_sub(member.last_seen_ms);
+        let dead_for = Duration::from_millis(u64::try_from(dead_for_ms).unwrap_or_default());
         let reason = match terminated.contains(&member.report.id) {
             true => RemovalReason::Terminated,
-            false if unseen > retention => RemovalReason::Expired,
+            false if dead_for > retention => RemovalReason::Expired,
             false => return None,
         };
         Some(Step::Remove {
@@ -69,30 +70,32 @@ pub(crate) fn recovery(view: &View, terminated: &BTreeSet<NodeId>) -> Option<Ste
     })
 }
 
-/// Whether it is in its place again. The same run has to answer for that: one that has died is heard of for some seconds more, and one
-/// that has left is still live while it says goodbye.
+/// Returns whether a removed node has returned.
+///
+/// A node with an unchanged generation must also be connected, because gossip shows a crashed node as live for a few
+/// more seconds. A node that left must have restarted, because it stays live while it shuts down.
 fn is_back(member: &Member, removed: &BTreeMap<NodeId, Removal>) -> bool {
     let Some(removal) = removed.get(&member.report.id) else {
         return false;
     };
-    let is_another_run = removal.generation != member.report.generation;
-    let answers =
+    let has_restarted = removal.generation != member.report.generation;
+    let is_responding =
         removal.reason != RemovalReason::Left && member.link == Some(LinkState::Connected);
-    member.liveness.is_live() && (is_another_run || answers)
+    member.liveness.is_live() && (has_restarted || is_responding)
 }
 
 fn is_missed(member: &Member) -> bool {
     member.is_counted && matches!(member.liveness, Liveness::Dead { .. })
 }
 
-/// The instances of nodes that are missed, for EC2 to be asked.
+/// Returns the EC2 instances of the dead members.
 pub(crate) fn missed_instances(view: &View) -> BTreeMap<Ec2Instance, NodeId> {
-    let missed = view.members.iter().filter(|member| is_missed(member));
-    let asked = missed.filter_map(|member| {
-        let asked = Ec2Instance::of(&member.report)?;
-        Some((asked, member.report.id.clone()))
+    let dead = view.members.iter().filter(|member| is_missed(member));
+    let instances = dead.filter_map(|member| {
+        let instance = Ec2Instance::of(&member.report)?;
+        Some((instance, member.report.id.clone()))
     });
-    asked.collect()
+    instances.collect()
 }
 
 #[cfg(test)]

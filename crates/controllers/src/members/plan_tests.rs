@@ -66,7 +66,7 @@ fn step(
 }
 
 #[test]
-fn who_has_died_and_is_still_heard_of_is_not_back() {
+fn crashed_node_still_live_in_gossip_is_not_readmitted() {
     let removed = removed("b", RemovalReason::Forgotten, 5);
     let mut dying = member("b", true, false);
     dying.link = Some(LinkState::Connecting);
@@ -77,9 +77,9 @@ fn who_has_died_and_is_still_heard_of_is_not_back() {
 }
 
 #[test]
-fn who_is_back_is_taken_in_and_who_says_goodbye_is_not() {
-    let back = Some(Step::TakeIn { node: id("b") });
-    for (reason, generation, is_back) in [
+fn returning_node_is_readmitted_but_leaving_node_is_not() {
+    let readmit = Some(Step::TakeIn { node: id("b") });
+    for (reason, generation, is_readmitted) in [
         (RemovalReason::Left, 5, false),
         (RemovalReason::Left, 4, true),
         (RemovalReason::Forgotten, 5, true),
@@ -87,7 +87,7 @@ fn who_is_back_is_taken_in_and_who_says_goodbye_is_not() {
     ] {
         let removed = removed("b", reason, generation);
         let members = vec![member("a", true, true), member("b", true, false)];
-        let expected = back.clone().filter(|_| is_back);
+        let expected = readmit.clone().filter(|_| is_readmitted);
         assert_eq!(
             step(members, &removed, &[], NOW_MS),
             expected,
@@ -97,7 +97,7 @@ fn who_is_back_is_taken_in_and_who_says_goodbye_is_not() {
 }
 
 #[test]
-fn the_dead_are_removed_when_their_time_is_over_or_their_instance_is_terminated() {
+fn dead_node_is_removed_after_retention_or_termination() {
     let members = || vec![member("a", true, true), member("b", false, true)];
     let remove = |reason| {
         Some(Step::Remove {
@@ -106,28 +106,28 @@ fn the_dead_are_removed_when_their_time_is_over_or_their_instance_is_terminated(
             reason,
         })
     };
-    let nobody = BTreeMap::new();
-    assert_eq!(step(members(), &nobody, &[], NOW_MS), None);
+    let no_removals = BTreeMap::new();
+    assert_eq!(step(members(), &no_removals, &[], NOW_MS), None);
     assert_eq!(
-        step(members(), &nobody, &["b"], NOW_MS),
+        step(members(), &no_removals, &["b"], NOW_MS),
         remove(RemovalReason::Terminated)
     );
     assert_eq!(
-        step(members(), &nobody, &[], NOW_MS + 31_000),
+        step(members(), &no_removals, &[], NOW_MS + 31_000),
         remove(RemovalReason::Expired)
     );
-    // The live are not, whatever is said of their instances and clocks.
+    // Live nodes are never removed, regardless of the instance state and the clock.
     let live = vec![member("a", true, true), member("b", true, true)];
-    assert_eq!(step(live, &nobody, &["a", "b"], i64::MAX), None);
+    assert_eq!(step(live, &no_removals, &["a", "b"], i64::MAX), None);
 }
 
 #[test]
-fn ec2_is_asked_of_the_dead_that_are_instances() {
-    let mut told = member("lb1", false, true);
-    std::sync::Arc::make_mut(&mut told.report).instance =
+fn only_dead_ec2_nodes_are_queried() {
+    let mut with_instance = member("lb1", false, true);
+    std::sync::Arc::make_mut(&mut with_instance.report).instance =
         Some("eu-west-1/i-0123456789abcdef0".parse().unwrap());
     let members = vec![
-        told,
+        with_instance,
         member("i-0fedcba9876543210", false, true),
         member("i-0fedcba987654321f", true, true),
         member("lb2", false, true),
@@ -142,13 +142,13 @@ fn ec2_is_asked_of_the_dead_that_are_instances() {
             term: Term(1),
         },
     };
-    let asked = missed_instances(&view);
-    let asked: Vec<_> = asked
+    let instances = missed_instances(&view);
+    let instances: Vec<_> = instances
         .iter()
-        .map(|(asked, node)| (asked.region.as_deref(), asked.id.as_str(), node.as_str()))
+        .map(|(instance, node)| (instance.region.as_deref(), instance.id.as_str(), node.as_str()))
         .collect();
     assert_eq!(
-        asked,
+        instances,
         [
             (None, "i-0fedcba9876543210", "i-0fedcba9876543210"),
             (Some("eu-west-1"), "i-0123456789abcdef0", "lb1"),

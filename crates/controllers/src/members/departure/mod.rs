@@ -1,4 +1,4 @@
-//! How far a drained node is on its way out of use.
+//! The `WatchDeparture` RPC, which streams the progress of a node's drain until the node can be stopped.
 
 mod rule;
 
@@ -18,10 +18,10 @@ use tonic::{Code, Request, Response, Status};
 
 use rule::Departure;
 
-/// Between two looks at DNS and at the node.
+/// The interval between polls of the DNS status and the node.
 const LOOK_AGAIN: Duration = Duration::from_millis(500);
 
-/// How far the node is, now and after each change.
+/// A stream of the node's current drain progress, followed by every change.
 pub type Watch = BoxStream<'static, Result<v1::Departure, Status>>;
 
 /// Handles `WatchDeparture`.
@@ -33,19 +33,19 @@ pub async fn watch<A: Admin>(
     let caller = caller(&request)?.clone();
     let node: NodeId = required("node_id", &request.get_ref().node_id)?;
     fleet.way_to(&node)?;
-    let seen = Seen {
+    let watcher = Seen {
         fleet: fleet.clone(),
         client: client.clone(),
         departure: Departure::of(&node),
         node,
         told: None,
     };
-    // Its calls are made in the name of whoever watches, long after this one has returned.
-    let next = move |seen| vouching::for_caller(caller.clone(), Seen::next(seen));
-    Ok(Response::new(stream::unfold(Some(seen), next).boxed()))
+    // The stream makes its RPCs on behalf of the caller, long after this handler has returned.
+    let next = move |watcher| vouching::for_caller(caller.clone(), Seen::next(watcher));
+    Ok(Response::new(stream::unfold(Some(watcher), next).boxed()))
 }
 
-/// What is known of the node, and what the caller was told last.
+/// The state of one `WatchDeparture` stream.
 struct Seen<A> {
     fleet: Fleet,
     client: OwnClient<A>,
@@ -55,34 +55,35 @@ struct Seen<A> {
 }
 
 impl<A: Admin> Seen<A> {
-    /// Waits until there is something new. There is nothing after the node may be stopped, or after a failure that lasts.
-    async fn next(seen: Option<Self>) -> Option<(Result<v1::Departure, Status>, Option<Self>)> {
-        let mut seen = seen?;
+    /// Waits until the progress changes. The stream ends once the node may be stopped, or after a permanent error.
+    async fn next(watcher: Option<Self>) -> Option<(Result<v1::Departure, Status>, Option<Self>)> {
+        let mut watcher = watcher?;
         loop {
-            if let Err(status) = seen.look().await {
+            if let Err(status) = watcher.look().await {
                 return Some((Err(status), None));
             }
-            let message = seen.departure.message();
-            if seen.told.as_ref() != Some(&message) {
-                seen.told = Some(message.clone());
-                let rest = (!message.may_stop).then_some(seen);
-                return Some((Ok(message), rest));
+            let message = watcher.departure.message();
+            if watcher.told.as_ref() != Some(&message) {
+                watcher.told = Some(message.clone());
+                let next_state = (!message.may_stop).then_some(watcher);
+                return Some((Ok(message), next_state));
             }
             tokio::time::sleep(LOOK_AGAIN).await;
         }
     }
 
-    /// Asks the leader for the names and the node for its connections. What does not answer now is asked again.
+    /// Queries the leader for the DNS status and the node for its connections. The next poll retries after a transient
+    /// error.
     async fn look(&mut self) -> Result<(), Status> {
         let client = &mut self.client;
         match passing(client.list_dns(v1::ListDnsRequest {}).await)? {
             Ok(list) => self.departure.see_names(&list, Instant::now()),
-            Err(why) => self.departure.names_unknown(why),
+            Err(reason) => self.departure.names_unknown(reason),
         }
         let node_id = self.node.to_string();
         match passing(client.get_node(v1::GetNodeRequest { node_id }).await)? {
             Ok(detail) => self.departure.see_node(&detail),
-            Err(why) => self.departure.node_unknown(why),
+            Err(reason) => self.departure.node_unknown(reason),
         }
         let view = self.fleet.view();
         self.departure.see_addresses(addresses(&self.fleet, &view));
@@ -90,7 +91,7 @@ impl<A: Admin> Seen<A> {
     }
 }
 
-/// An answer, or the words of a failure that may be over soon.
+/// Separates transient errors, whose message becomes the inner `Err`, from permanent ones.
 fn passing<T>(result: Result<Response<T>, Status>) -> Result<Result<T, String>, Status> {
     match result {
         Ok(response) => Ok(Ok(response.into_inner())),

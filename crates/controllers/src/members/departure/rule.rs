@@ -1,7 +1,7 @@
-//! What keeps a drained node from being stopped: names in DNS, answers that resolvers still remember, addresses that have yet to
-//! move, and clients.
+//! Decides when a drained node can be stopped.
 //!
-//! Pure: it is told what the leader and the node say and what time it is, and says how far the node is.
+//! The node must be out of DNS and resolver caches, hold no floating IP, and have no connections. This module does no
+//! I/O: the caller supplies the responses of the leader and the node, and the time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,56 +11,55 @@ use hafleet_api::v1;
 use hafleet_model::NodeId;
 use tokio::time::Instant;
 
-/// How long name servers get to have a change of which this leader does not know when they had it. Route53 propagates
+/// The assumed propagation time of a change whose sync time the current leader does not know. Route53 propagates
 /// changes within 60 s under normal conditions (Developer Guide, "Adding records").
 const UNSEEN_SYNC: Duration = Duration::from_secs(60);
 
-/// A node on its way out.
+/// The drain progress of one node.
 #[derive(Debug)]
 pub(super) struct Departure {
     node: String,
-    /// By zone and name.
+    /// Keyed by zone and DNS name.
     seen: BTreeMap<(String, String), NameSeen>,
     names: Names,
-    /// Those that move between load balancers, and are at this one.
+    /// The floating IPs that the node still holds.
     addresses: Vec<String>,
     clients: Clients,
 }
 
-/// What is remembered of a name, so that nothing depends on two machines' clocks being equal.
+/// Observations of one DNS name. Times use the local monotonic clock, so clock skew between nodes has no effect.
 #[derive(Debug, Default)]
 struct NameSeen {
-    /// The longest TTL that was seen of its addresses.
+    /// The longest TTL observed on the name's address records.
     ttl: Duration,
-    /// Since when all name servers are without the node; none while they are not.
+    /// The time from which no name server returns the node, or `None` while any still does.
     out_since: Option<Instant>,
 }
 
-/// How far the node is with DNS.
+/// The progress of the node's removal from DNS.
 #[derive(Debug, PartialEq, Eq)]
 enum Names {
-    /// Not known; why.
+    /// The state is unknown for the given reason.
     Unknown(String),
-    /// It is published yet; where, and what holds that.
+    /// The node is still published. The text gives the DNS name and what blocks the removal.
     Published(String),
-    /// Name servers are being told; of which name.
+    /// The removal from the given DNS name has not reached all name servers yet.
     OnTheirWay(String),
-    /// Resolvers may keep it for so long.
+    /// Resolvers may cache the node's address for this much longer.
     Kept(Duration),
     Out,
-    /// The fleet has no names.
+    /// The fleet publishes no DNS records.
     NothingPublished,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 enum Clients {
-    /// Not known; why.
+    /// The count is unknown for the given reason.
     Unknown(String),
     Connected(u64),
 }
 
 impl Departure {
-    /// Nothing is known of it yet.
     pub(super) fn of(node: &NodeId) -> Self {
         Self {
             node: node.to_string(),
@@ -71,62 +70,62 @@ impl Departure {
         }
     }
 
-    /// Takes in how the names stand at `now`.
+    /// Updates the DNS progress from the leader's status at `now`.
     pub(super) fn see_names(&mut self, list: &v1::ListDnsResponse, now: Instant) {
         if list.names.is_empty() {
             self.names = Names::NothingPublished;
             return;
         }
-        let mut names = Names::Out;
+        let mut progress = Names::Out;
         for name in list.names.iter().filter(|name| has_addresses(name)) {
-            let of_this = self.see_name(name, now);
-            names = names.or(of_this);
+            let name_progress = self.see_name(name, now);
+            progress = progress.or(name_progress);
         }
         let is_in_service = list.nodes.iter().any(|node| {
             node.id == self.node && node.standing() == v1::dns_node::Standing::InService
         });
         self.names = match is_in_service {
             true => Names::Published("the leader still counts it as in service".to_owned()),
-            false => names,
+            false => progress,
         };
     }
 
     fn see_name(&mut self, name: &v1::DnsName, now: Instant) -> Names {
         let key = (name.zone.clone(), name.name.clone());
-        let seen = self.seen.entry(key).or_default();
+        let history = self.seen.entry(key).or_default();
         let sets = name.published.iter().chain(&name.wanted);
         let ttls = sets.filter(|set| is_address(set)).map(|set| set.ttl);
         let ttl = Duration::from_secs(ttls.max().unwrap_or(0).into());
-        seen.ttl = seen.ttl.max(ttl);
+        history.ttl = history.ttl.max(ttl);
         if name.nodes.contains(&self.node) {
-            seen.out_since = None;
+            history.out_since = None;
             return Names::Published(with_reasons(&name.name, &name.held_back));
         }
         if name.published.is_empty() && name.changed_at.is_none() {
-            seen.out_since = None;
-            let words = format!("{} has not been read yet", name.name);
-            return Names::Unknown(with_reasons(&words, &name.held_back));
+            history.out_since = None;
+            let message = format!("{} has not been read yet", name.name);
+            return Names::Unknown(with_reasons(&message, &name.held_back));
         }
-        let since = match (seen.out_since, &name.changed_at, &name.in_sync_at) {
+        let since = match (history.out_since, &name.changed_at, &name.in_sync_at) {
             (Some(since), _, _) => since,
             (None, Some(_), None) => return Names::OnTheirWay(name.name.clone()),
             (None, Some(_), Some(_)) => now,
             (None, None, _) => now + UNSEEN_SYNC,
         };
-        seen.out_since = Some(since);
-        let left = (since + seen.ttl).saturating_duration_since(now);
-        match left.is_zero() {
+        history.out_since = Some(since);
+        let remaining = (since + history.ttl).saturating_duration_since(now);
+        match remaining.is_zero() {
             true => Names::Out,
-            false => Names::Kept(left),
+            false => Names::Kept(remaining),
         }
     }
 
-    /// Nobody says how the names stand.
-    pub(super) fn names_unknown(&mut self, why: String) {
-        self.names = Names::Unknown(why);
+    /// Records that the DNS status is unavailable.
+    pub(super) fn names_unknown(&mut self, reason: String) {
+        self.names = Names::Unknown(reason);
     }
 
-    /// Takes in what the node says of itself.
+    /// Updates the connection count from the node's own report.
     pub(super) fn see_node(&mut self, detail: &v1::NodeDetail) {
         self.clients = match detail.connections() {
             Some(connections) => Clients::Connected(connections),
@@ -134,39 +133,39 @@ impl Departure {
         };
     }
 
-    /// The node does not say how many clients it has.
-    pub(super) fn node_unknown(&mut self, why: String) {
-        self.clients = Clients::Unknown(why);
+    /// Records that the connection count is unavailable.
+    pub(super) fn node_unknown(&mut self, reason: String) {
+        self.clients = Clients::Unknown(reason);
     }
 
-    /// Takes in who has which address.
-    pub(super) fn see_addresses(&mut self, all: Vec<v1::AddressStatus>) {
-        let is_here = |address: &v1::AddressStatus| {
+    /// Records which floating IPs the node holds.
+    pub(super) fn see_addresses(&mut self, statuses: Vec<v1::AddressStatus>) {
+        let is_held = |address: &v1::AddressStatus| {
             let mut holders = address.holders.iter();
             holders.any(|holder| holder.node_id == self.node)
         };
-        let here = all.into_iter().filter(is_here);
-        self.addresses = here.map(|address| address.address).collect();
+        let held = statuses.into_iter().filter(is_held);
+        self.addresses = held.map(|address| address.address).collect();
     }
 
-    /// Whether neither a name nor an address leads there.
+    /// Returns whether neither a DNS record nor a floating IP directs clients to the node.
     fn is_out_of_dns(&self) -> bool {
         matches!(self.names, Names::Out | Names::NothingPublished) && self.addresses.is_empty()
     }
 
-    /// Whether nothing keeps it from being stopped.
+    /// Returns whether the node can be stopped without affecting clients.
     pub(super) fn is_over(&self) -> bool {
         self.is_out_of_dns() && self.addresses.is_empty() && self.clients == Clients::Connected(0)
     }
 
-    /// How far it is, as the API says it.
+    /// Returns the progress as an API message.
     pub(super) fn message(&self) -> v1::Departure {
         v1::Departure {
             node_id: self.node.clone(),
             out_of_dns: self.is_out_of_dns(),
             may_stop: self.is_over(),
             remembered_for: match &self.names {
-                Names::Kept(left) => Some(duration(in_steps(*left))),
+                Names::Kept(remaining) => Some(duration(in_steps(*remaining))),
                 _ => None,
             },
             connections: match &self.clients {
@@ -179,15 +178,15 @@ impl Departure {
 
     fn words(&self) -> String {
         let node = &self.node;
-        let names = match &self.names {
-            Names::Unknown(why) => format!("the DNS status of {node} is unknown ({why})"),
-            Names::Published(what) => format!("{node} is in DNS: {what}"),
+        let dns = match &self.names {
+            Names::Unknown(reason) => format!("the DNS status of {node} is unknown ({reason})"),
+            Names::Published(detail) => format!("{node} is in DNS: {detail}"),
             Names::OnTheirWay(name) => {
                 format!("{node} is out of DNS, and the change is propagating ({name})")
             }
-            Names::Kept(left) => format!(
+            Names::Kept(remaining) => format!(
                 "{node} is out of DNS, and resolvers may cache it for up to {} s",
-                in_steps(*left).as_secs()
+                in_steps(*remaining).as_secs()
             ),
             Names::Out => format!("{node} is out of DNS"),
             Names::NothingPublished => {
@@ -196,16 +195,16 @@ impl Departure {
                 )
             }
         };
-        let clients = match &self.clients {
-            Clients::Unknown(why) => format!("its connection count is unknown ({why})"),
+        let connections = match &self.clients {
+            Clients::Unknown(reason) => format!("its connection count is unknown ({reason})"),
             Clients::Connected(0) => "no connections are left".to_owned(),
             Clients::Connected(1) => "1 connection is left".to_owned(),
             Clients::Connected(count) => format!("{count} connections are left"),
         };
         match self.addresses.as_slice() {
-            [] => format!("{names}; {clients}"),
+            [] => format!("{dns}; {connections}"),
             addresses => format!(
-                "{node} still holds {}; {names}; {clients}",
+                "{node} still holds {}; {dns}; {connections}",
                 addresses.join(", ")
             ),
         }
@@ -213,12 +212,12 @@ impl Departure {
 }
 
 impl Names {
-    /// Of two names, how far the one is that takes longer.
+    /// Returns the less advanced of two states.
     fn or(self, other: Self) -> Self {
-        let (own, others) = (self.rank(), other.rank());
+        let (rank, other_rank) = (self.rank(), other.rank());
         match (self, other) {
-            (Self::Kept(own), Self::Kept(other)) => Self::Kept(own.max(other)),
-            (this, _) if own >= others => this,
+            (Self::Kept(left), Self::Kept(other)) => Self::Kept(left.max(other)),
+            (this, _) if rank >= other_rank => this,
             (_, other) => other,
         }
     }
@@ -235,7 +234,7 @@ impl Names {
     }
 }
 
-/// Names that only stand for others never have a node.
+/// Returns whether `name` can contain node addresses. A name with only alias records cannot.
 fn has_addresses(name: &v1::DnsName) -> bool {
     let mut sets = name.published.iter().chain(&name.wanted).peekable();
     sets.peek().is_none() || sets.any(is_address)
@@ -245,16 +244,16 @@ fn is_address(set: &v1::DnsRecord) -> bool {
     matches!(set.r#type.as_str(), "A" | "AAAA") && set.alias.is_empty()
 }
 
-/// Rounded up to tens of seconds, so that a log does not get a line for each second.
-fn in_steps(left: Duration) -> Duration {
-    let tens = left.as_secs_f64() / 10.0;
+/// Rounds up to a multiple of 10 s, so that a progress log does not get a new line every second.
+fn in_steps(remaining: Duration) -> Duration {
+    let tens = remaining.as_secs_f64() / 10.0;
     Duration::from_secs(10).mul_f64(tens.ceil())
 }
 
-fn with_reasons(words: &str, reasons: &[String]) -> String {
+fn with_reasons(message: &str, reasons: &[String]) -> String {
     match reasons {
-        [] => words.to_owned(),
-        reasons => format!("{words} (held back: {})", reasons.join("; ")),
+        [] => message.to_owned(),
+        reasons => format!("{message} (held back: {})", reasons.join("; ")),
     }
 }
 
@@ -299,19 +298,19 @@ mod tests {
     }
 
     #[test]
-    fn it_is_over_when_it_is_out_in_sync_and_the_ttl_has_passed() {
+    fn may_stop_after_removal_propagates_and_ttl_expires() {
         let (mut departure, start) = (departure(), Instant::now());
         departure.see_names(&list(vec![name(&["lb1", "lb2"])]), start);
         assert!(departure.words().contains("is in DNS: www.example.com"));
-        let on_its_way = v1::DnsName {
+        let propagating = v1::DnsName {
             in_sync_at: None,
             ..name(&["lb2"])
         };
-        departure.see_names(&list(vec![on_its_way]), start);
+        departure.see_names(&list(vec![propagating]), start);
         assert!(departure.words().contains("is propagating"), "{departure:?}");
         departure.see_names(&list(vec![name(&["lb2"])]), start);
         assert!(departure.words().contains("cache it for up to 30 s"));
-        // Another change of the name, such as that of another node, does not begin it anew.
+        // A later change to the name, such as the removal of another node, does not restart the TTL wait.
         let changed = v1::DnsName {
             in_sync_at: None,
             ..name(&[])
@@ -320,17 +319,17 @@ mod tests {
         assert!(!departure.is_over(), "{departure:?}");
         departure.see_names(&list(vec![name(&[])]), start + TTL);
         assert!(departure.is_over(), "{departure:?}");
-        // One that comes back does.
+        // Publishing the node again does restart it.
         departure.see_names(&list(vec![name(&["lb1"])]), start + TTL);
         departure.see_names(&list(vec![name(&[])]), start + TTL);
         assert!(!departure.is_over(), "{departure:?}");
     }
 
     #[test]
-    fn an_address_has_to_move_away_first() {
+    fn waits_for_floating_ips_to_move() {
         let (mut departure, now) = (departure(), Instant::now());
         departure.see_names(&list(Vec::new()), now);
-        let at = |node: &str| {
+        let held_by = |node: &str| {
             let holder = v1::AddressHolder {
                 node_id: node.into(),
                 ..v1::AddressHolder::default()
@@ -340,16 +339,16 @@ mod tests {
                 holders: vec![holder],
             }]
         };
-        departure.see_addresses(at("lb1"));
+        departure.see_addresses(held_by("lb1"));
         assert!(!departure.is_over(), "{departure:?}");
-        let words = departure.words();
-        assert!(words.starts_with("lb1 still holds 192.0.2.9; "), "{words}");
-        departure.see_addresses(at("lb2"));
+        let summary = departure.words();
+        assert!(summary.starts_with("lb1 still holds 192.0.2.9; "), "{summary}");
+        departure.see_addresses(held_by("lb2"));
         assert!(departure.is_over(), "{departure:?}");
     }
 
     #[test]
-    fn a_change_that_another_leader_made_gets_the_time_that_route53_takes() {
+    fn change_by_previous_leader_waits_for_assumed_propagation() {
         let (mut departure, start) = (departure(), Instant::now());
         let unchanged = || {
             list(vec![v1::DnsName {
@@ -366,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn the_slowest_name_counts_and_names_that_stand_for_others_do_not() {
+    fn waits_for_longest_ttl_and_ignores_aliases() {
         let (mut departure, start) = (departure(), Instant::now());
         let mut longer = name(&[]);
         longer.name = "api.example.com".into();
@@ -383,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_known_is_waited_for() {
+    fn waits_while_zone_is_unread_or_node_is_in_service() {
         let (mut departure, start) = (departure(), Instant::now());
         let unread = v1::DnsName {
             published: Vec::new(),
@@ -408,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_of_old_processes_count_and_a_fleet_without_names_has_nothing_else() {
+    fn without_dns_waits_for_connections_of_all_processes() {
         let mut departure = departure();
         departure.see_names(&list(Vec::new()), Instant::now());
         assert!(departure.is_over(), "{departure:?}");
