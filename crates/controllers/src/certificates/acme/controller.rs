@@ -116,7 +116,7 @@ impl AcmeController {
             .show(Some(list_of(orders, lead, secrets.acme(), now)));
         self.tell(lead, loaded, now);
         match stored {
-            Err(error) => Outcome::Failed(format!("a certificate is not stored yet: {error}")),
+            Err(error) => Outcome::Failed(format!("cannot store a certificate yet: {error}")),
             Ok(()) if orders.is_empty() => Outcome::Inert("the spec orders no certificates"),
             Ok(()) => Outcome::Done,
         }
@@ -211,7 +211,7 @@ impl LeaderTask for AcmeController {
     }
 
     fn obstacle(&self, view: &View) -> Option<&'static str> {
-        (!view.has_majority()).then_some("there is no majority that could store a certificate")
+        (!view.has_majority()).then_some("no quorum to store certificates")
     }
 
     async fn lead(&mut self, term: Term, _: &View) -> Outcome {

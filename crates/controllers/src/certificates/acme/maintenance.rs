@@ -75,7 +75,7 @@ impl Chores {
         match result {
             Ok(()) => attempt.is_done = true,
             Err(error) => {
-                tracing::warn!(?chore, %error, "an issuer has not done what was asked, and is asked again");
+                tracing::warn!(?chore, %error, "ACME revocation or key rollover failed; will retry");
                 attempt.failures = attempt.failures.saturating_add(1);
                 let next = now + due::pause(attempt.failures, LIFE);
                 attempt.next = Some(error.retry_after.map_or(next, |at| at.max(next)));
@@ -123,7 +123,7 @@ impl Chore {
         issuer.revoke(&replaced.certificate).await?;
         tracing::info!(
             certificate = replaced.name,
-            "the certificate before is revoked"
+            "revoked the previous certificate"
         );
         Ok(())
     }

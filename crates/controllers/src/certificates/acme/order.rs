@@ -80,7 +80,7 @@ impl Job {
                     return Err(Undone::Failed(error));
                 }
                 Err(error) => {
-                    tracing::warn!(certificate = name, issuer = issuer.name(), %error, "no certificate from this issuer");
+                    tracing::warn!(certificate = name, issuer = issuer.name(), %error, "ACME CA did not issue the certificate");
                     self.issuers.said(issuer.directory(), name, &error);
                     failures.push((issuer.name(), error));
                 }
@@ -172,7 +172,7 @@ impl Job {
             Err(error) => Err(error.to_string()),
         };
         if let Err(error) = removed {
-            tracing::warn!(certificate = self.order.name(), error, "proofs stay in DNS");
+            tracing::warn!(certificate = self.order.name(), error, "cannot remove DNS-01 challenge records");
         }
     }
 }
@@ -220,7 +220,7 @@ impl Steps for Job {
             true => Ok(()),
             false => Err(AcmeError::new(
                 Kind::Own,
-                "there is no majority any more that could store it",
+                "lost the quorum that is needed to store the certificate",
             )),
         }
     }

@@ -192,7 +192,8 @@ impl Progress {
         self.link = error.link;
         self.words = Some(match error.kind {
             Kind::Unproven if error.words.contains("econdary validation") => format!(
-                "{} (only some of the places from which the issuer looks get through: does a firewall let in some countries alone?)",
+                "{} (only some of the CA's validation locations can connect; check whether a \
+                 firewall filters by country)",
                 error.words
             ),
             _ => error.words,

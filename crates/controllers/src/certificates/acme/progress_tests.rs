@@ -46,11 +46,11 @@ fn what_is_missing_foreign_or_for_other_names_is_due_and_the_rest_in_time() {
         is_wanted: true,
         ..present("a.example b.example")
     };
-    assert_eq!(due(Some(wanted)), now(), "somebody has asked for another");
+    assert_eq!(due(Some(wanted)), now(), "a user requested a renewal");
     assert_eq!(
         due(Some(present("b.example a.example"))),
         now() + DAY * 59,
-        "a third of its life is left"
+        "a third of the lifetime remains"
     );
 }
 
@@ -63,7 +63,7 @@ fn somebody_may_want_it_at_once_also_after_a_failure() {
     let own = present("a.example");
     assert_eq!(progress.due(&order("a.example"), Some(&own), now()), now());
     let manner = progress.begin(now()).unwrap();
-    assert!(manner.rehearses, "it has failed before");
+    assert!(manner.rehearses, "an order after a failure uses staging first");
 }
 
 #[test]
@@ -124,7 +124,7 @@ fn an_issuer_that_waits_for_a_person_is_asked_once_until_one_wants_it() {
     paused.link = Some("https://portal.example/unpause".to_owned());
     progress.failed(paused, None, now());
     assert_eq!(progress.begin(now() + DAY * 365), None);
-    assert_eq!(progress.next_attempt(), None, "it is not said when");
+    assert_eq!(progress.next_attempt(), None, "no retry is scheduled");
     progress.ask();
     assert!(progress.begin(now()).is_some());
 }
@@ -146,7 +146,7 @@ fn an_issuer_that_is_down_for_a_month_is_asked_daily_and_told_of_after_a_day() {
             progress.failed(down, Some(&own), at);
         }
         let lack = progress.lack(Some(&own), at);
-        assert_ne!(lack, Some(Lack::Missing), "the old one is served");
+        assert_ne!(lack, Some(Lack::Missing), "the old certificate is still valid");
         told = told.or(lack.map(|_| minute));
     }
     assert_eq!(told, Some(24 * 60));

@@ -32,7 +32,7 @@ pub async fn order(
     let (note, author, request) = received(request)?;
     let wanted = match (request.all, request.name.as_str()) {
         (true, "") => None,
-        (true, _) => Err(Failure::invalid("name", "either a name or `all`"))?,
+        (true, _) => Err(Failure::invalid("name", "specify either a name or `all`, not both"))?,
         (false, name) => Some(required::<String>("name", name)?),
     };
     note.about(wanted.as_deref().unwrap_or("all certificates"));
@@ -56,7 +56,7 @@ pub async fn order(
         certificates = ordered.join(", "),
         author,
         revoke = request.revoke,
-        "certificates are to be ordered at once"
+        "immediate certificate renewal requested"
     );
     let secrets = fleet.secrets.open().map_err(Failure::from)?;
     let others = secrets.iter().map(|(name, _)| name.to_string());
@@ -72,7 +72,8 @@ fn unordered(name: &str) -> Failure {
     Failure::invalid(
         "name",
         format!(
-            "the spec has no {name:?} under `certificates`, so nobody renews it but you, by `hafleet certificate put`"
+            "the spec has no {name:?} under `certificates`, so it is not renewed automatically; \
+             replace it with `hafleet certificate put`"
         ),
     )
 }
@@ -118,11 +119,11 @@ pub async fn put_issuer(
         ("", "") => None,
         ("", _) => Err(Failure::invalid(
             "key_id",
-            "missing: the issuer gave an id with the key",
+            "missing: external account binding needs the key ID as well as the HMAC key",
         ))?,
         (_, "") => Err(Failure::invalid(
             "hmac_key",
-            "missing: the issuer gave a key with the id",
+            "missing: external account binding needs the HMAC key as well as the key ID",
         ))?,
         (key_id, hmac_key) => Some(AccountBinding {
             key_id: key_id.to_owned(),
@@ -130,20 +131,21 @@ pub async fn put_issuer(
         }),
     };
     if binding.is_some() != request.directory.starts_with("https://") {
-        let problem = "the id and the key of a customer belong to the address of an issuer's directory, such as https://ca.example.com/acme/directory";
+        let problem = "external account binding needs both credentials and the directory URL of an ACME CA, \
+             such as https://ca.example.com/acme/directory";
         Err(Failure::invalid("directory", problem))?;
     }
     if binding.is_none() && own.is_none() {
         Err(Failure::invalid(
             "key_id",
-            "nothing is given: neither a customer's id and key nor an account's key",
+            "specify a key ID and an HMAC key for external account binding, or an account key",
         ))?;
     }
     // What there is when the fleet has no key yet.
     let new = new_account().map_err(|error| Failure::Internal(error.words))?;
     writer.fleet.expect_leader()?;
     let comment = match request.comment.as_str() {
-        "" => format!("put the account at {}", request.directory),
+        "" => format!("put the ACME account for {}", request.directory),
         comment => comment.to_owned(),
     };
     let intent = Intent::new(author, comment, false);

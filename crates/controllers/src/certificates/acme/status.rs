@@ -18,7 +18,7 @@ pub(super) fn list_of(
         let mut to_revoke = account.into_iter().flat_map(|account| &account.to_revoke);
         let (sha256, _) = to_revoke.find(|(_, replaced)| replaced.name == name)?;
         Some(match lead.chores.words(sha256) {
-            "" => "its issuer is asked".to_owned(),
+            "" => "waiting for the ACME CA".to_owned(),
             words => words.to_owned(),
         })
     };
@@ -28,7 +28,7 @@ pub(super) fn list_of(
         let present = lead.present.get(&name);
         let is_exposed = present.is_some_and(|present| present.is_exposed);
         let unrevoked = match is_exposed {
-            true => Some("it is replaced first".to_owned()),
+            true => Some("waiting for the replacement certificate".to_owned()),
             false => unrevoked(order.name()),
         };
         let due = progress.due(order, present, now);

@@ -34,7 +34,7 @@ impl AcmeController {
             Ok(account) => account,
             Err(error) => return Outcome::Failed(error.to_string()),
         };
-        let comment = "the fleet's key for issuers of certificates".to_owned();
+        let comment = "create the ACME account key".to_owned();
         let intent = Intent::new(self.author.clone(), comment, false);
         let written = self
             .writer
@@ -108,7 +108,7 @@ impl AcmeController {
                 Ok(Some(bundle)) => made.push((name, one, bundle)),
                 Ok(None) => {}
                 Err(error @ Failure::InvalidArgument { .. }) => {
-                    let words = format!("what the issuer made is no use: {error}");
+                    let words = format!("the ACME CA issued an unusable certificate: {error}");
                     useless.push((name.clone(), AcmeError::new(Kind::Refused, words)));
                 }
                 Err(error) => return Err(error),
@@ -117,7 +117,7 @@ impl AcmeController {
         let names: Vec<_> = made.iter().map(|(name, ..)| name.to_string()).collect();
         let done = lead.chores.done();
         let comment = match names.as_slice() {
-            [] => "issuers have revoked certificates, or know the fleet's new key".to_owned(),
+            [] => "record completed revocations and ACME key rollovers".to_owned(),
             names => format!("issued {}", names.join(", ")),
         };
         let comment = comment.chars().take(MAX_COMMENT_CHARS).collect();
@@ -127,14 +127,14 @@ impl AcmeController {
         });
         written.await?;
         for (name, one, bundle) in &made {
-            tracing::info!(certificate = %name, "the fleet has a new certificate");
+            tracing::info!(certificate = %name, "stored a new certificate");
             // Known at once, lest it be ordered again.
             let present = Present::of(bundle.leaf(), Some(&issued(one, bundle)));
             lead.present.insert((*name).clone(), present);
         }
         let now = Timestamp::now();
         for (name, error) in useless {
-            tracing::error!(certificate = %name, %error, "no certificate");
+            tracing::error!(certificate = %name, %error, "certificate order failed");
             let progress = lead.progress.entry(name.clone()).or_default();
             progress.failed(error, lead.present.get(&name), now);
         }

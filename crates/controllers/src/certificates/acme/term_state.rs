@@ -103,11 +103,11 @@ impl TermState {
                 self.ready_since.get_or_insert(now);
             }
             Err(Undone::Elsewhere(words)) => {
-                tracing::info!(certificate = %name, words, "nothing is ordered yet");
+                tracing::info!(certificate = %name, words, "preflight check failed; not ordering the certificate yet");
                 progress.is_elsewhere(words, now);
             }
             Err(Undone::Failed(error)) => {
-                tracing::warn!(certificate = %name, %error, "no certificate");
+                tracing::warn!(certificate = %name, %error, "certificate order failed");
                 progress.failed(error, self.present.get(&name), now);
             }
         }
@@ -201,13 +201,13 @@ impl TermState {
                 self.running.spawn(async move {
                     let window = job.window().await;
                     let window = window.inspect_err(|error| {
-                        tracing::debug!(certificate = %name, %error, "its issuer does not say when to renew it");
+                        tracing::debug!(certificate = %name, %error, "cannot get the renewal window from the ACME CA");
                     });
                     Ended::Asked(name, window.ok().flatten())
                 });
                 continue;
             }
-            tracing::info!(certificate = %name, "a certificate is ordered");
+            tracing::info!(certificate = %name, "ordering a certificate");
             let order = async move { Ended::Ordered(name, job.run().await) };
             self.running.spawn(order);
         }
@@ -224,7 +224,7 @@ impl TermState {
             let all = Arc::clone(&self.zones);
             self.running.spawn(async move {
                 if let Err(error) = all.of(&zone).await {
-                    tracing::warn!(zone = zone.1, %error, "names cannot be proved in DNS");
+                    tracing::warn!(zone = zone.1, %error, "cannot open the zone for DNS-01 challenges");
                 }
                 Ended::Swept
             });

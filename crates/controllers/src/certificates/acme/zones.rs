@@ -55,7 +55,7 @@ impl ChallengeZones {
             tracing::info!(
                 zone = name,
                 swept,
-                "proofs of an earlier leader are removed from DNS"
+                "removed DNS-01 challenge records of an earlier leader"
             );
         }
         let zone = Arc::new(zone);
@@ -89,7 +89,7 @@ impl ChallengeZones {
         };
         let ready = tokio::time::timeout(PATIENCE, ready).await;
         ready
-            .map_err(|_| AcmeError::new(Kind::Own, "the name servers do not take what was written"))
+            .map_err(|_| AcmeError::new(Kind::Own, "timed out waiting for the challenge records to reach all name servers"))
     }
 }
 
