@@ -1,4 +1,4 @@
-//! The issuers that this node talks to while it leads.
+//! Caches the leader's ACME clients and the backoffs that CAs have requested.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,54 +10,56 @@ use hafleet_model::spec::{AcmeDirectory, LoadedSpec};
 use jiff::Timestamp;
 use parking_lot::Mutex;
 
-/// What is known of issuers.
+/// State that outlives a round of the controller. It is reset when the term or the account key changes.
 #[derive(Default)]
 pub(super) struct Known {
-    /// Those that were opened, by their directories.
+    /// Open clients by directory URL.
     open: tokio::sync::Mutex<HashMap<String, Issuer>>,
-    /// What those said that want to be left alone, by directory and certificate: limits are for names.
+    /// The last error by directory URL and certificate name. CAs apply rate limits per name.
     resting: Mutex<HashMap<(String, String), AcmeError>>,
 }
 
 impl Known {
-    /// A person wants the certificate `name`, and may have had issuers go on that had paused its names.
+    /// Clears the errors by which CAs paused issuance of `name`. A user who requests a renewal may have lifted the
+    /// pause.
     pub(super) fn forget_pause(&self, name: &str) {
-        let mut resting = self.resting.lock();
-        resting.retain(|(_, about), said| about != name || said.link.is_none());
+        let mut last_errors = self.resting.lock();
+        last_errors.retain(|(_, certificate), error| certificate != name || error.link.is_none());
     }
 }
 
-/// The way to issuers, for as long as neither the spec nor the fleet's account changes.
+/// Opens ACME clients for one version of the spec and of the fleet's account.
 #[derive(Clone)]
 pub(super) struct Issuers {
     pub(super) account: Arc<AcmeAccount>,
-    /// The authorities that come with the spec, by the names of their files.
+    /// The spec's trusted root certificates in PEM, by file name.
     authorities: Arc<HashMap<String, Arc<str>>>,
     known: Arc<Known>,
 }
 
 impl Issuers {
-    pub(super) fn new(account: &AcmeAccount, loaded: &LoadedSpec, known: &Arc<Known>) -> Self {
+    pub(super) fn new(account: &AcmeAccount, loaded: &LoadedSpec, cache: &Arc<Known>) -> Self {
         let files = loaded.spec.files_of_issuers().into_iter();
         let texts = files.filter_map(|(name, file)| Some((name, Arc::clone(file.text()?))));
         Self {
             account: Arc::new(account.clone()),
             authorities: Arc::new(texts.collect()),
-            known: Arc::clone(known),
+            known: Arc::clone(cache),
         }
     }
 
-    /// The issuer with this `directory`, which is talked to once. `named` is what the spec says of it, if it still does.
+    /// Returns the client for `directory`, connecting on first use. `config` is the CA's entry in the spec, if it still
+    /// has one.
     pub(super) async fn open(
         &self,
-        named: Option<&AcmeDirectory>,
+        config: Option<&AcmeDirectory>,
         directory: &str,
     ) -> Result<Issuer, AcmeError> {
-        let mut open = self.known.open.lock().await;
-        if let Some(issuer) = open.get(directory) {
-            return Ok(issuer.clone());
+        let mut clients = self.known.open.lock().await;
+        if let Some(client) = clients.get(directory) {
+            return Ok(client.clone());
         }
-        let trust = match named.and_then(AcmeDirectory::ca) {
+        let trust = match config.and_then(AcmeDirectory::ca) {
             None => WebTrust::load(None),
             Some(file) => {
                 let text = self.authorities.get(file);
@@ -65,26 +67,25 @@ impl Issuers {
             }
         };
         let trust = trust.map_err(|error| AcmeError::new(Kind::Own, error.to_string()))?;
-        let contact = named.and_then(AcmeDirectory::contact);
-        let issuer = Issuer::open(directory, &trust, &self.account, contact).await?;
-        open.insert(directory.to_owned(), issuer.clone());
-        Ok(issuer)
+        let contact = config.and_then(AcmeDirectory::contact);
+        let client = Issuer::open(directory, &trust, &self.account, contact).await?;
+        clients.insert(directory.to_owned(), client.clone());
+        Ok(client)
     }
 
-    /// What the issuer with this `directory` said last of the certificate `name`, if it wants to be left alone with that.
+    /// Returns the CA's last error for the certificate `name`, if its retry time is still in the future.
     pub(super) fn rest(&self, directory: &str, name: &str) -> Option<AcmeError> {
-        let resting = self.known.resting.lock();
-        let said = resting.get(&(directory.to_owned(), name.to_owned()))?;
-        (said.retry_after > Some(Timestamp::now())).then(|| said.clone())
+        let last_errors = self.known.resting.lock();
+        let error = last_errors.get(&(directory.to_owned(), name.to_owned()))?;
+        (error.retry_after > Some(Timestamp::now())).then(|| error.clone())
     }
 
-    /// Takes down what it said.
     pub(super) fn said(&self, directory: &str, name: &str, error: &AcmeError) {
-        let about = (directory.to_owned(), name.to_owned());
-        self.known.resting.lock().insert(about, error.clone());
+        let key = (directory.to_owned(), name.to_owned());
+        self.known.resting.lock().insert(key, error.clone());
     }
 
-    /// Has it opened anew the next time: it may have forgotten the account.
+    /// Drops the cached client, so that the next use registers the account again in case the CA has deleted it.
     pub(super) async fn forget(&self, directory: &str) {
         self.known.open.lock().await.remove(directory);
     }

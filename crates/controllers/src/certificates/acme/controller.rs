@@ -1,4 +1,4 @@
-//! The loop that has certificates ordered and stored, while this node leads.
+//! The leader's control loop for ACME certificates.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ use super::zones::ChallengeZones;
 use crate::certificates::writer::CertificateWriter;
 use crate::conditions::{ConditionReporter, with_reasons};
 
-/// Changes are seen as they come; the timer is for what is due.
+/// Changes wake the loop immediately. The interval only serves to start renewals and retries that have become due.
 pub const PACE: Pace = Pace::every_ms(20_000).backoff_ms(1_000, 60_000);
 
 const CONDITIONS: &[MachineTrouble] = &[MachineTrouble::Uncertified, MachineTrouble::Unrenewed];
@@ -34,9 +34,9 @@ const CONDITIONS: &[MachineTrouble] = &[MachineTrouble::Uncertified, MachineTrou
 /// The delay before a failed confirmation of the term is repeated.
 const CONFIRM_RETRY: Duration = Duration::from_millis(500);
 
-/// Orders of certificates, as the leader's work.
+/// The leader task that orders, renews and stores the certificates of the spec.
 pub struct AcmeController {
-    /// In whose name certificates are stored.
+    /// The author of the revisions that store certificates.
     pub(super) author: String,
     cluster: Cluster,
     pub(super) writer: CertificateWriter,
@@ -83,38 +83,38 @@ impl AcmeController {
         }
     }
 
-    async fn work(&mut self, lead: &mut TermState, loaded: &LoadedSpec, spec: Stamp) -> Outcome {
+    async fn work(&mut self, state: &mut TermState, loaded: &LoadedSpec, spec_id: Stamp) -> Outcome {
         let orders = &loaded.spec.certificates;
         let now = Timestamp::now();
         let secrets = match self.writer.fleet.secrets.open() {
             Ok(secrets) => secrets,
             Err(error) => return Outcome::Failed(with_causes(&error)),
         };
-        let stamp = self
+        let secrets_id = self
             .secrets
             .borrow()
             .as_ref()
             .map(|document| document.stamp());
-        if lead.present_of != Some((stamp, spec)) {
-            lead.present = occupy(|| present(orders, &secrets));
-            lead.present_of = Some((stamp, spec));
+        if state.present_of != Some((secrets_id, spec_id)) {
+            state.present = occupy(|| present(orders, &secrets));
+            state.present_of = Some((secrets_id, spec_id));
         }
-        lead.take_ended(now);
+        state.take_ended(now);
         for request in self.handle.take() {
-            self.serve(lead, orders, request).await;
+            self.serve(state, orders, request).await;
         }
         if secrets.acme().is_none() && !orders.is_empty() {
-            // The write wakes this loop up.
+            // The write triggers the next round.
             return self.make_account().await;
         }
-        lead.begin(loaded, &secrets, &self.cluster, now);
-        let stored = match lead.is_to_store(now) {
-            true => self.store(lead).await,
+        state.begin(loaded, &secrets, &self.cluster, now);
+        let stored = match state.is_to_store(now) {
+            true => self.store(state).await,
             false => Ok(()),
         };
         self.handle
-            .show(Some(list_of(orders, lead, secrets.acme(), now)));
-        self.tell(lead, loaded, now);
+            .show(Some(list_of(orders, state, secrets.acme(), now)));
+        self.tell(state, loaded, now);
         match stored {
             Err(error) => Outcome::Failed(format!("cannot store a certificate yet: {error}")),
             Ok(()) if orders.is_empty() => Outcome::Inert("the spec orders no certificates"),
@@ -122,81 +122,82 @@ impl AcmeController {
         }
     }
 
-    /// Does what somebody asked for.
-    async fn serve(&self, lead: &mut TermState, orders: &[CertificateOrder], request: Request) {
+    /// Handles a user's request for an immediate renewal.
+    async fn serve(&self, state: &mut TermState, orders: &[CertificateOrder], request: Request) {
         let Request {
             names,
-            revokes,
+            revokes: revoke,
             author,
             reply,
         } = request;
         let is_ordered = |name: &&String| orders.iter().any(|order| order.name() == **name);
-        let answer = match names.iter().find(|name| !is_ordered(name)) {
+        let result = match names.iter().find(|name| !is_ordered(name)) {
             Some(unknown) => Err(Unordered::Unknown(unknown.clone())),
-            // First of all, so that an order and what is written down of it are one wish, also when it fails.
-            None => self.want(&names, revokes, author).await,
+            // Store the request before the order starts. Otherwise the stored flag could trigger a second order for the
+            // same request.
+            None => self.want(&names, revoke, author).await,
         };
-        if answer.is_ok() {
+        if result.is_ok() {
             for name in names
                 .iter()
                 .filter_map(|name| CertificateName::new(name).ok())
             {
-                lead.known.forget_pause(name.as_str());
-                lead.progress.entry(name).or_default().ask();
+                state.known.forget_pause(name.as_str());
+                state.progress.entry(name).or_default().ask();
             }
         }
-        // Who does not wait any more does not hear of it.
-        drop(reply.send(answer));
+        // The caller may have stopped waiting.
+        drop(reply.send(result));
     }
 
-    /// Tells everybody of certificates that do not come, as far as clients are to be shown them.
-    fn tell(&mut self, lead: &TermState, loaded: &LoadedSpec, now: Timestamp) {
-        let (mut missing, mut late) = (Vec::new(), Vec::new());
-        for (name, progress) in &lead.progress {
-            let words = progress.words.as_deref().unwrap_or_default();
-            let told = (name.as_str(), words);
-            match progress.lack(lead.present.get(name), now) {
-                Some(Lack::Missing) if is_named(&loaded.spec, name) => missing.push(told),
-                Some(Lack::Late) => late.push(told),
+    /// Reports overdue renewals, and missing certificates that the spec references, as conditions of this node.
+    fn tell(&mut self, state: &TermState, loaded: &LoadedSpec, now: Timestamp) {
+        let (mut missing, mut overdue) = (Vec::new(), Vec::new());
+        for (name, progress) in &state.progress {
+            let reason = progress.words.as_deref().unwrap_or_default();
+            let entry = (name.as_str(), reason);
+            match progress.lack(state.present.get(name), now) {
+                Some(Lack::Missing) if is_named(&loaded.spec, name) => missing.push(entry),
+                Some(Lack::Late) => overdue.push(entry),
                 Some(Lack::Missing) | None => {}
             }
         }
         self.troubles.tell(&with_reasons([
             (MachineTrouble::Uncertified, &missing[..]),
-            (MachineTrouble::Unrenewed, &late[..]),
+            (MachineTrouble::Unrenewed, &overdue[..]),
         ]));
     }
 }
 
-/// Whether a bind of `spec` names the certificate, or text in HAProxy's own words does.
+/// Returns whether a bind, a raw section or the template of `spec` references the certificate.
 fn is_named(spec: &Spec, name: &CertificateName) -> bool {
     let binds = spec.frontends.iter().flat_map(|frontend| &frontend.binds);
     let tls = binds.filter_map(|bind| bind.tls.as_ref());
-    let mut named = tls.flat_map(|tls| &tls.certificates);
+    let mut references = tls.flat_map(|tls| &tls.certificates);
     let raw = spec.frontends.iter().flat_map(|frontend| &frontend.raw);
-    let whole = [&spec.raw, &spec.template, &spec.haproxy_cfg];
-    let mut texts = raw.chain(whole.into_iter().flatten());
-    named.any(|named| named == name.as_str()) || texts.any(|text| text.contains(name.as_str()))
+    let global_texts = [&spec.raw, &spec.template, &spec.haproxy_cfg];
+    let mut texts = raw.chain(global_texts.into_iter().flatten());
+    references.any(|references| references == name.as_str()) || texts.any(|text| text.contains(name.as_str()))
 }
 
 impl LeaderTask for AcmeController {
     const NAME: &'static str = "certificates";
 
     async fn changed(&mut self) {
-        let had_majority = self.had_majority;
-        let ended = async {
-            let Some(lead) = &mut self.lead else {
+        let had_quorum = self.had_majority;
+        let task_finished = async {
+            let Some(state) = &mut self.lead else {
                 return std::future::pending().await;
             };
-            match lead.running.join_next().await {
-                // One that has panicked takes the agent with it.
-                Some(Ok(ended)) => lead.ended.push(ended),
+            match state.running.join_next().await {
+                // A panic in a task terminates the agent, so join errors need no handling.
+                Some(Ok(result)) => state.ended.push(result),
                 Some(Err(_)) | None => std::future::pending().await,
             }
         };
         tokio::select! {
-            () = watch_for(&mut self.view, |view| view.has_majority() != had_majority) => {}
-            () = ended => {}
+            () = watch_for(&mut self.view, |view| view.has_majority() != had_quorum) => {}
+            () = task_finished => {}
             () = self.handle.asked() => {}
             Ok(()) = self.spec.changed() => {}
             Ok(()) = self.secrets.changed() => {}
@@ -223,7 +224,7 @@ impl LeaderTask for AcmeController {
             Ok(loaded) => loaded,
             Err(error) => return Outcome::Failed(error.to_string()),
         };
-        let lead = self.lead.take().filter(|lead| lead.term == term);
+        let state = self.lead.take().filter(|state| state.term == term);
         // The first round of a term deletes the challenge records of earlier leaders (invariant I21).
         let needs_quorum = !loaded.spec.certificates.is_empty();
         if needs_quorum && self.confirmed != Some(term) {
@@ -232,12 +233,12 @@ impl LeaderTask for AcmeController {
             }
             self.confirmed = Some(term);
         }
-        let mut lead = lead.unwrap_or_else(|| {
+        let mut state = state.unwrap_or_else(|| {
             let zones = ChallengeZones::new(Arc::clone(&self.zones), self.owner.clone());
             TermState::new(term, zones)
         });
-        let outcome = self.work(&mut lead, &loaded, document.stamp()).await;
-        self.lead = Some(lead);
+        let outcome = self.work(&mut state, &loaded, document.stamp()).await;
+        self.lead = Some(state);
         outcome
     }
 

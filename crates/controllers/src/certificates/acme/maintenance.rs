@@ -1,4 +1,6 @@
-//! What is to be done at issuers besides orders. The fleet's secrets say what, so that the next leader goes on where one has ended.
+//! Certificate revocation and account key rollover.
+//!
+//! Pending jobs are recorded in the fleet's secrets, so a new leader resumes them.
 
 use std::collections::BTreeMap;
 
@@ -9,118 +11,114 @@ use jiff::{SignedDuration, Timestamp};
 
 use super::ca_clients::Issuers;
 
-/// Pauses between tries get as long as for a certificate that lives for so long.
+/// The certificate lifetime from which the retry backoff is computed.
 const LIFE: SignedDuration = SignedDuration::from_hours(64 * 24);
 
-/// One of them.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Chore {
-    /// The issuer with this directory does not know the fleet's new key yet.
+    /// Rolls over the account key at the CA with this directory URL.
     ChangeKey(String),
-    /// The certificate with this SHA-256 is to be revoked.
+    /// Revokes the certificate with this SHA-256 fingerprint.
     Revoke(String),
 }
 
-/// How far it is.
 #[derive(Debug, Default)]
 struct Attempt {
     is_running: bool,
     is_done: bool,
     failures: u32,
-    /// Not before then.
+    /// The earliest time of the next attempt.
     next: Option<Timestamp>,
-    /// Why it is not done.
     words: String,
 }
 
-/// All that there are.
+/// The pending maintenance jobs and their retry state.
 #[derive(Debug, Default)]
 pub(super) struct Chores(BTreeMap<Chore, Attempt>);
 
 impl Chores {
-    /// Takes those that `account` has.
+    /// Updates the queue to match the jobs recorded in `account`. An expired certificate needs no revocation.
     pub(super) fn follow(&mut self, account: &AcmeAccount, now: Timestamp) {
         let issuers = account.issuers.iter();
-        let former = issuers.filter(|(_, issuer)| issuer.former_key.is_some());
-        let keys = former.map(|(directory, _)| (Chore::ChangeKey(directory.clone()), false));
+        let with_former_key = issuers.filter(|(_, issuer)| issuer.former_key.is_some());
+        let rollovers = with_former_key.map(|(directory, _)| (Chore::ChangeKey(directory.clone()), false));
         let replaced = account.to_revoke.iter();
-        let revoked = replaced.map(|(sha256, replaced)| {
-            let has_ended = replaced.until <= now.as_second();
-            (Chore::Revoke(sha256.clone()), has_ended)
+        let revocations = replaced.map(|(sha256, replaced)| {
+            let has_expired = replaced.until <= now.as_second();
+            (Chore::Revoke(sha256.clone()), has_expired)
         });
-        let wanted: BTreeMap<_, _> = keys.chain(revoked).collect();
-        self.0.retain(|chore, _| wanted.contains_key(chore));
-        for (chore, is_over) in wanted {
-            self.0.entry(chore).or_default().is_done |= is_over;
+        let pending: BTreeMap<_, _> = rollovers.chain(revocations).collect();
+        self.0.retain(|job, _| pending.contains_key(job));
+        for (job, is_obsolete) in pending {
+            self.0.entry(job).or_default().is_done |= is_obsolete;
         }
     }
 
-    /// One that is to be begun now; then it is under way.
+    /// Returns a job that is due, and marks it as running.
     pub(super) fn begin(&mut self, now: Timestamp) -> Option<Chore> {
-        let mut due = self.0.iter_mut().filter(|(_, attempt)| {
-            let may = attempt.next.is_none_or(|next| next <= now);
-            may && !attempt.is_running && !attempt.is_done
+        let mut due = self.0.iter_mut().filter(|(_, state)| {
+            let is_due = state.next.is_none_or(|next| next <= now);
+            is_due && !state.is_running && !state.is_done
         });
-        let (chore, attempt) = due.next()?;
-        attempt.is_running = true;
-        Some(chore.clone())
+        let (job, state) = due.next()?;
+        state.is_running = true;
+        Some(job.clone())
     }
 
-    /// Takes down what has become of one.
     pub(super) fn ended(&mut self, chore: &Chore, result: Result<(), AcmeError>, now: Timestamp) {
-        let Some(attempt) = self.0.get_mut(chore) else {
+        let Some(state) = self.0.get_mut(chore) else {
             return;
         };
-        attempt.is_running = false;
+        state.is_running = false;
         match result {
-            Ok(()) => attempt.is_done = true,
+            Ok(()) => state.is_done = true,
             Err(error) => {
                 tracing::warn!(?chore, %error, "ACME revocation or key rollover failed; will retry");
-                attempt.failures = attempt.failures.saturating_add(1);
-                let next = now + due::pause(attempt.failures, LIFE);
-                attempt.next = Some(error.retry_after.map_or(next, |at| at.max(next)));
-                attempt.words = error.words;
+                state.failures = state.failures.saturating_add(1);
+                let next = now + due::pause(state.failures, LIFE);
+                state.next = Some(error.retry_after.map_or(next, |at| at.max(next)));
+                state.words = error.words;
             }
         }
     }
 
-    /// Those that are done, and are to be forgotten.
+    /// Returns the completed jobs, which can be removed from the secrets.
     pub(super) fn done(&self) -> Vec<Chore> {
-        let done = self.0.iter().filter(|(_, attempt)| attempt.is_done);
-        done.map(|(chore, _)| chore.clone()).collect()
+        let done = self.0.iter().filter(|(_, state)| state.is_done);
+        done.map(|(job, _)| job.clone()).collect()
     }
 
-    /// Why the certificate with this SHA-256 is not revoked yet; empty before the first failure.
+    /// Returns the last error of the revocation of the certificate `sha256`, or an empty string if it has not failed.
     pub(super) fn words(&self, sha256: &str) -> &str {
-        let attempt = self.0.get(&Chore::Revoke(sha256.to_owned()));
-        attempt.map_or("", |attempt| &attempt.words)
+        let state = self.0.get(&Chore::Revoke(sha256.to_owned()));
+        state.map_or("", |state| &state.words)
     }
 }
 
 impl Chore {
-    /// Has its issuer do it. `orders` may say how to get there.
+    /// Runs the job against its CA, using that CA's settings from `orders` if the spec still lists it.
     pub(super) async fn run(
         &self,
-        issuers: &Issuers,
+        clients: &Issuers,
         orders: &[CertificateOrder],
     ) -> Result<(), AcmeError> {
-        let revoked = match self {
+        let to_revoke = match self {
             Self::ChangeKey(_) => None,
-            Self::Revoke(sha256) => issuers.account.to_revoke.get(sha256),
+            Self::Revoke(sha256) => clients.account.to_revoke.get(sha256),
         };
-        let directory = match (self, revoked) {
+        let directory = match (self, to_revoke) {
             (Self::ChangeKey(directory), _) => directory,
             (Self::Revoke(_), Some(replaced)) => &replaced.directory,
             (Self::Revoke(_), None) => return Ok(()),
         };
-        let mut named = orders.iter().flat_map(|order| &order.issuers);
-        let named: Option<&AcmeDirectory> = named.find(|issuer| issuer.directory() == directory);
-        // An account that has a former key gets the new one when it is opened.
-        let issuer = issuers.open(named, directory).await?;
-        let Some(replaced) = revoked else {
+        let mut configured = orders.iter().flat_map(|order| &order.issuers);
+        let config: Option<&AcmeDirectory> = configured.find(|issuer| issuer.directory() == directory);
+        // Opening an account that has a former key performs the key rollover.
+        let client = clients.open(config, directory).await?;
+        let Some(replaced) = to_revoke else {
             return Ok(());
         };
-        issuer.revoke(&replaced.certificate).await?;
+        client.revoke(&replaced.certificate).await?;
         tracing::info!(
             certificate = replaced.name,
             "revoked the previous certificate"
@@ -128,7 +126,7 @@ impl Chore {
         Ok(())
     }
 
-    /// Takes it out of `account`.
+    /// Removes the record of this job from `account`.
     pub(super) fn forget(&self, account: &mut AcmeAccount) {
         match self {
             Self::ChangeKey(directory) => {

@@ -1,4 +1,5 @@
-//! One order: a look at the names, and one issuer after the other until there is a certificate.
+//! Runs one certificate order: a preflight check of the names, then each ACME CA in turn until one issues the
+//! certificate.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,39 +18,35 @@ use super::ca_clients::Issuers;
 use super::progress::Manner;
 use super::zones::{ChallengeZones, by_name};
 
-/// How often it is looked at once whether names lead here: HAProxies take a moment to answer for them.
+/// The number of attempts of the HTTP-01 preflight check. HAProxy may need a moment to start responding to challenges.
 const LOOKS: u32 = 6;
 const BETWEEN_LOOKS: Duration = Duration::from_secs(1);
 
-/// A certificate that an issuer has made.
 #[derive(Debug, Clone)]
 pub(super) struct Made {
     pub(super) pem: Confidential,
-    /// The address of the issuer's directory.
+    /// The directory URL of the CA that issued the certificate.
     pub(super) directory: String,
-    /// That of the fleet's account there.
+    /// The URL of the fleet's account at that CA.
     pub(super) account: String,
 }
 
-/// Why there is none.
 pub(super) enum Undone {
-    /// The names do not lead here, or DNS lets no issuer certify them: so nobody was asked.
+    /// No order was placed, because the names do not point to this fleet or CAA records forbid every CA.
     Elsewhere(String),
-    /// An order has failed.
     Failed(AcmeError),
 }
 
-/// All that an order needs.
 pub(super) struct Job {
     pub(super) order: CertificateOrder,
     pub(super) manner: Manner,
-    /// The certificate that it renews, and the directory of who made that.
+    /// The certificate to renew, and the directory URL of the CA that issued it.
     pub(super) before: Option<(Confidential, String)>,
     pub(super) issuers: Issuers,
     pub(super) zones: Arc<ChallengeZones>,
-    /// Where the names are proved, if that is by DNS.
+    /// The provider and zone for DNS-01 challenges, or `None` for HTTP-01.
     pub(super) zone: Option<(DnsProvider, String)>,
-    /// What stands in DNS for this order.
+    /// The challenge records that this order has published.
     pub(super) proofs: Mutex<Proofs>,
     pub(super) cluster: Cluster,
 }
@@ -60,22 +57,22 @@ impl Job {
             self.look().await.map_err(Undone::Elsewhere)?;
         }
         let name = self.order.name();
-        let rest = |issuer: &AcmeDirectory| self.issuers.rest(issuer.directory(), name);
-        // Only a person can want it while all want to be left alone.
-        let all_rest = self
+        let backoff_error = |issuer: &AcmeDirectory| self.issuers.rest(issuer.directory(), name);
+        // If every CA has asked for a backoff, a user must have requested this order, so the backoff is ignored.
+        let all_backing_off = self
             .order
             .issuers
             .iter()
-            .all(|issuer| rest(issuer).is_some());
+            .all(|issuer| backoff_error(issuer).is_some());
         let mut failures = Vec::new();
         for issuer in &self.order.issuers {
-            if let Some(error) = rest(issuer).filter(|_| !all_rest) {
+            if let Some(error) = backoff_error(issuer).filter(|_| !all_backing_off) {
                 failures.push((issuer.name(), error));
                 continue;
             }
             match self.ask(issuer).await {
-                Ok(made) => return Ok(made),
-                // What one issuer cannot see, none can.
+                Ok(certificate) => return Ok(certificate),
+                // A failed challenge or a local error would recur with every other CA.
                 Err(error) if matches!(error.kind, Kind::Unproven | Kind::Own) => {
                     return Err(Undone::Failed(error));
                 }
@@ -89,28 +86,28 @@ impl Job {
         Err(summed(failures))
     }
 
-    /// When the certificate that there is should be renewed, by its issuer's word, and when to ask that again.
+    /// Queries the issuing CA for the current certificate's renewal window and the time of the next query.
     pub(super) async fn window(self) -> Result<Option<(Window, Timestamp)>, AcmeError> {
         let Some((pem, directory)) = &self.before else {
             return Ok(None);
         };
         let mut issuers = self.order.issuers.iter();
         let issuer = issuers.find(|issuer| issuer.directory() == directory);
-        let Some(named) = issuer else { return Ok(None) };
-        let issuer = self.issuers.open(Some(named), directory).await?;
-        issuer.window(pem.expose()).await
+        let Some(config) = issuer else { return Ok(None) };
+        let client = self.issuers.open(Some(config), directory).await?;
+        client.window(pem.expose()).await
     }
 
-    /// Waits for a moment until the names lead here.
+    /// Checks that the names point to this fleet, retrying briefly. Passes if the check is inconclusive.
     async fn look(&self) -> Result<(), String> {
         let (names, thumbprint) = (&self.order.names, &self.issuers.account.thumbprint);
-        let mut left = LOOKS;
+        let mut attempts_left = LOOKS;
         loop {
-            left -= 1;
+            attempts_left -= 1;
             match sight::look(names, thumbprint).await {
                 Sight::Ours => return Ok(()),
-                Sight::Closed if left == 0 => return Ok(()),
-                Sight::Elsewhere(words) if left == 0 => return Err(words),
+                Sight::Closed if attempts_left == 0 => return Ok(()),
+                Sight::Elsewhere(reason) if attempts_left == 0 => return Err(reason),
                 Sight::Closed | Sight::Elsewhere(_) => tokio::time::sleep(BETWEEN_LOOKS).await,
             }
         }
@@ -123,31 +120,31 @@ impl Job {
         self.obtain(issuer, issuer.directory()).await
     }
 
-    async fn obtain(&self, named: &AcmeDirectory, directory: &str) -> Result<Made, AcmeError> {
-        let issuer = self.issuers.open(Some(named), directory).await?;
+    async fn obtain(&self, config: &AcmeDirectory, directory: &str) -> Result<Made, AcmeError> {
+        let client = self.issuers.open(Some(config), directory).await?;
         if self.manner.looks && !self.manner.rehearses {
-            let allowed = issuer.may_certify(&self.order.names, self.order.challenge());
+            let allowed = client.may_certify(&self.order.names, self.order.challenge());
             allowed.await?;
         }
-        let before = self.before.as_ref();
-        let before = before.filter(|(_, maker)| maker == directory);
-        let wanted = Wanted {
+        let previous = self.before.as_ref();
+        let previous = previous.filter(|(_, issued_by)| issued_by == directory);
+        let request = Wanted {
             names: self.order.names.clone(),
             challenge: self.order.challenge(),
             key: self.order.key,
             profile: self.order.profile.clone(),
-            replaces: before.map(|(pem, _)| pem.clone()),
+            replaces: previous.map(|(pem, _)| pem.clone()),
         };
-        let obtained = issuer.obtain(&wanted, self).await;
+        let result = client.obtain(&request, self).await;
         self.clean_up().await;
-        match obtained {
+        match result {
             Ok(pem) => Ok(Made {
                 pem,
                 directory: directory.to_owned(),
-                account: issuer.account().to_owned(),
+                account: client.account().to_owned(),
             }),
             Err(error) => {
-                // It may have forgotten the account.
+                // The CA may have deleted the account, so the next order registers it again.
                 if error.kind == Kind::Refused {
                     self.issuers.forget(directory).await;
                 }
@@ -158,15 +155,15 @@ impl Job {
 }
 
 impl Job {
-    /// Removes what was put into DNS. What stays is removed by the next leader.
+    /// Removes this order's challenge records. If that fails, the next leader removes them.
     async fn clean_up(&self) {
-        let proofs = std::mem::take(&mut *self.proofs.lock());
-        let (Some(zone), false) = (&self.zone, proofs.is_empty()) else {
+        let records = std::mem::take(&mut *self.proofs.lock());
+        let (Some(zone), false) = (&self.zone, records.is_empty()) else {
             return;
         };
         let removed = match self.zones.of(zone).await {
             Ok(zone) => zone
-                .remove(&proofs)
+                .remove(&records)
                 .await
                 .map_err(|error| error.to_string()),
             Err(error) => Err(error.to_string()),
@@ -177,9 +174,9 @@ impl Job {
     }
 }
 
-/// What all issuers have said, each under its name. They are asked again when the first of them may be.
+/// Combines the errors of all CAs, each prefixed with the CA's name. The result has the earliest retry time.
 fn summed(failures: Vec<(&str, AcmeError)>) -> Undone {
-    let words = match failures.as_slice() {
+    let message = match failures.as_slice() {
         [(_, only)] => only.words.clone(),
         all => {
             let all = all.iter().map(|(name, error)| format!("{name}: {error}"));
@@ -187,14 +184,14 @@ fn summed(failures: Vec<(&str, AcmeError)>) -> Undone {
         }
     };
     let link = failures.iter().find_map(|(_, error)| error.link.clone());
-    let asked = failures.into_iter().map(|(_, error)| error);
-    let asked = asked.filter(|error| error.kind != Kind::Forbidden);
-    let first = asked.min_by_key(|error| error.retry_after);
-    match first {
-        None => Undone::Elsewhere(words),
-        Some(mut first) => {
-            (first.words, first.link) = (words, link);
-            Undone::Failed(first)
+    let errors = failures.into_iter().map(|(_, error)| error);
+    let errors = errors.filter(|error| error.kind != Kind::Forbidden);
+    let earliest = errors.min_by_key(|error| error.retry_after);
+    match earliest {
+        None => Undone::Elsewhere(message),
+        Some(mut earliest) => {
+            (earliest.words, earliest.link) = (message, link);
+            Undone::Failed(earliest)
         }
     }
 }
@@ -205,9 +202,9 @@ impl Steps for Job {
             return Ok(());
         };
         self.may_finish().await?;
-        let proofs = by_name(proofs);
-        self.proofs.lock().clone_from(&proofs);
-        self.zones.prove(zone, &proofs).await
+        let records = by_name(proofs);
+        self.proofs.lock().clone_from(&records);
+        self.zones.prove(zone, &records).await
     }
 
     async fn may_finish(&self) -> Result<(), AcmeError> {

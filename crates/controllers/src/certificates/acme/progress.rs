@@ -1,4 +1,4 @@
-//! How it stands with each certificate that the spec orders. Pure: the time comes in.
+//! Decides when and how to order each certificate of the spec. The module is pure: callers pass the current time.
 
 use std::collections::BTreeSet;
 
@@ -9,35 +9,36 @@ use hafleet_model::secrets::Issued;
 use hafleet_model::spec::CertificateOrder;
 use jiff::{SignedDuration, Timestamp};
 
-/// How often it is looked whether names lead here by now.
+/// The delay before a failed preflight check is repeated.
 const LOOK: SignedDuration = SignedDuration::from_mins(1);
-/// When an issuer is asked again that has not said when to renew.
+/// The delay before a CA that returned no renewal window is queried again.
 const SILENCE: SignedDuration = SignedDuration::from_hours(6);
-/// After so long a time an issuer is asked what it sees, whatever this node does: a look from inside may be wrong.
+/// After failing for this long, the preflight check is skipped: the CA may reach names that this node cannot.
 const DOUBT: SignedDuration = SignedDuration::from_mins(10);
-/// A certificate that is missing for so long is missing for good.
+/// How long a certificate may be missing before that is reported.
 const MISSING: SignedDuration = SignedDuration::from_mins(10);
-/// What certificates mostly live for, where there is none yet to tell.
+/// The lifetime from which the backoff is computed while there is no certificate yet.
 const USUAL_LIFE: SignedDuration = SignedDuration::from_hours(64 * 24);
 
-/// The certificate that the fleet has under the name of an order.
+/// The certificate that the fleet stores under the name of an order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Present {
     pub(super) validity: Validity,
     pub(super) names: BTreeSet<String>,
     pub(super) sha256: String,
-    /// Where it came from, if the fleet got it itself.
+    /// The directory URL of the issuing CA, or `None` if a user uploaded the certificate.
     pub(super) directory: Option<String>,
-    /// Others may have its key.
+    /// Whether the private key may be compromised.
     pub(super) is_exposed: bool,
-    /// A person wants another in its place at once.
+    /// Whether a user has requested an immediate renewal.
     pub(super) is_wanted: bool,
 }
 
 impl Present {
-    /// The certificate `leaf`; `issued` is what the fleet noted of the one that it got under that name.
+    /// Describes `leaf`. `issued` is the record of the last order under this name, and is ignored if it is for another
+    /// certificate.
     pub(super) fn of(leaf: &TrafficCertificate, issued: Option<&Issued>) -> Self {
-        let own = issued.filter(|issued| issued.sha256 == leaf.sha256);
+        let record = issued.filter(|issued| issued.sha256 == leaf.sha256);
         Self {
             validity: Validity {
                 from: leaf.not_before,
@@ -45,61 +46,58 @@ impl Present {
             },
             names: leaf.names.iter().cloned().collect(),
             sha256: leaf.sha256.clone(),
-            directory: own.map(|issued| issued.directory.clone()),
-            is_exposed: own.is_some_and(|issued| issued.is_exposed),
-            is_wanted: own.is_some_and(|issued| issued.is_wanted || issued.is_exposed),
+            directory: record.map(|issued| issued.directory.clone()),
+            is_exposed: record.is_some_and(|issued| issued.is_exposed),
+            is_wanted: record.is_some_and(|issued| issued.is_wanted || issued.is_exposed),
         }
     }
 }
 
-/// What has become of an order so far, since this node leads.
+/// The progress of one order during the current leadership term.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Progress {
-    /// What was ordered.
+    /// The spec entry to which the other fields apply.
     order: Option<CertificateOrder>,
-    /// An order is under way.
     pub(super) is_running: bool,
-    /// Somebody wants it at once.
+    /// Whether a user has requested an immediate renewal.
     is_asked: bool,
-    /// When its issuer wants it to be renewed, if that says so.
+    /// The renewal window that the CA suggests, if any.
     window: Option<Window>,
-    /// When to ask it that again; none before the first time.
+    /// When to query the renewal window again. `None` before the first query.
     ask_again: Option<Timestamp>,
-    /// It is being asked.
     is_asking: bool,
     failures: u32,
-    /// Not before then.
+    /// The earliest time of the next attempt.
     next: Option<Timestamp>,
-    /// Since when it is wanted and not there.
+    /// The time of the first failure since the last success.
     since: Option<Timestamp>,
-    /// Since when its names do not lead here.
+    /// The time of the first failed preflight check.
     elsewhere: Option<Timestamp>,
-    /// Why it is not there.
+    /// The reason for the last failure.
     pub(super) words: Option<String>,
-    /// Where a person can have its issuer go on.
+    /// A URL at which a user can ask the CA to resume issuance.
     pub(super) link: Option<String>,
 }
 
-/// How an order is begun.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Manner {
-    /// The names have to lead here first.
+    /// Whether to check first that the names point to this fleet and that CAA records allow the CA.
     pub(super) looks: bool,
-    /// It is tried at the issuer's staging first.
+    /// Whether to try the CA's staging environment first.
     pub(super) rehearses: bool,
 }
 
-/// What is to be said of a certificate that does not come.
+/// A problem to report about a certificate whose orders keep failing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Lack {
-    /// There is none.
+    /// There is no valid certificate.
     Missing,
-    /// The one that there is gets old.
+    /// The current certificate is still valid, but its renewal is overdue.
     Late,
 }
 
 impl Progress {
-    /// `order` is what is wanted. When it has changed, what was in the way before may be no more.
+    /// Resets the progress if `order` has changed, because the change may have fixed the cause of earlier failures.
     pub(super) fn follow(&mut self, order: &CertificateOrder) {
         if self.order.as_ref() != Some(order) {
             *self = Self {
@@ -111,82 +109,81 @@ impl Progress {
         }
     }
 
-    /// Somebody wants it at once.
+    /// Makes the order due now and cancels any backoff.
     pub(super) fn ask(&mut self) {
         self.is_asked = true;
         self.next = None;
     }
 
-    /// When a certificate is to be ordered that takes the place of `present`.
+    /// Returns when to order the certificate that replaces `stored`.
     pub(super) fn due(
         &self,
         order: &CertificateOrder,
-        present: Option<&Present>,
+        stored: Option<&Present>,
         now: Timestamp,
     ) -> Timestamp {
-        let Some(present) = present.filter(|_| !self.is_asked) else {
+        let Some(stored) = stored.filter(|_| !self.is_asked) else {
             return now;
         };
-        let is_known = |issuer: &str| {
+        let is_configured = |issuer: &str| {
             let mut issuers = order.issuers.iter();
-            issuers.any(|known| known.directory() == issuer)
+            issuers.any(|configured| configured.directory() == issuer)
         };
-        let wanted: BTreeSet<_> = order.names.iter().cloned().collect();
-        let is_own = present.directory.as_deref().is_some_and(is_known);
-        if !is_own || present.is_wanted || wanted != present.names {
+        let desired_names: BTreeSet<_> = order.names.iter().cloned().collect();
+        let is_from_configured_ca = stored.directory.as_deref().is_some_and(is_configured);
+        if !is_from_configured_ca || stored.is_wanted || desired_names != stored.names {
             return now;
         }
-        due::renewal(present.validity, self.window, &present.sha256)
+        due::renewal(stored.validity, self.window, &stored.sha256)
     }
 
-    /// Whether its issuer is to be asked now when to renew `present`; then it is.
-    pub(super) fn asks(&mut self, present: &Present, now: Timestamp) -> bool {
-        let is_time = self.ask_again.is_none_or(|at| at <= now);
-        let asks = is_time && !self.is_running && !self.is_asking && present.directory.is_some();
+    /// Marks a query of the renewal window as started and returns `true`, if one is due.
+    pub(super) fn asks(&mut self, stored: &Present, now: Timestamp) -> bool {
+        let is_due = self.ask_again.is_none_or(|at| at <= now);
+        let asks = is_due && !self.is_running && !self.is_asking && stored.directory.is_some();
         self.is_asking |= asks;
         asks
     }
 
-    /// What it has answered; none where it did not.
+    /// Records the result of a renewal window query. `None` keeps the previous window.
     pub(super) fn answered(&mut self, window: Option<(Window, Timestamp)>, now: Timestamp) {
         self.is_asking = false;
         self.ask_again = Some(window.map_or(now + SILENCE, |(_, next)| next));
         self.window = window.map(|(window, _)| window).or(self.window);
     }
 
-    /// How to begin an order now; none where one is under way, or it has to wait.
+    /// Returns the options for an order that starts now, or `None` while a task is running or a backoff applies.
     pub(super) fn begin(&self, now: Timestamp) -> Option<Manner> {
-        let may = !self.is_running && !self.is_asking && self.next.is_none_or(|next| next <= now);
-        let is_doubtful = self
+        let can_start = !self.is_running && !self.is_asking && self.next.is_none_or(|next| next <= now);
+        let skip_preflight = self
             .elsewhere
             .is_some_and(|since| now.duration_since(since) >= DOUBT);
-        may.then_some(Manner {
-            looks: !is_doubtful,
-            rehearses: self.failures > 0 || is_doubtful,
+        can_start.then_some(Manner {
+            looks: !skip_preflight,
+            rehearses: self.failures > 0 || skip_preflight,
         })
     }
 
-    /// When it is tried again, after a failure; none where its issuer waits for a person.
+    /// Returns the time of the next retry, or `None` if there is no backoff or the CA is waiting for a user's action.
     pub(super) fn next_attempt(&self) -> Option<Timestamp> {
         self.next.filter(|next| *next < Timestamp::MAX)
     }
 
-    /// The names do not lead here, as `words` say.
-    pub(super) fn is_elsewhere(&mut self, words: String, now: Timestamp) {
+    pub(super) fn is_elsewhere(&mut self, reason: String, now: Timestamp) {
         self.is_running = false;
         self.elsewhere.get_or_insert(now);
         self.since.get_or_insert(now);
         self.next = Some(now + LOOK);
         self.link = None;
-        self.words = Some(words);
+        self.words = Some(reason);
     }
 
-    /// An order has failed, for what takes the place of `present`.
-    pub(super) fn failed(&mut self, error: AcmeError, present: Option<&Present>, now: Timestamp) {
+    /// Records a failed order and schedules a retry. The backoff scales with the lifetime of `stored`.
+    pub(super) fn failed(&mut self, error: AcmeError, stored: Option<&Present>, now: Timestamp) {
         self.is_running = false;
         self.failures = self.failures.saturating_add(1);
-        let life = present.map_or(USUAL_LIFE, |present| present.validity.lifetime());
-        let next = now + due::pause(self.failures, life);
+        let lifetime = stored.map_or(USUAL_LIFE, |stored| stored.validity.lifetime());
+        let next = now + due::pause(self.failures, lifetime);
         self.next = Some(error.retry_after.map_or(next, |at| at.max(next)));
         self.since.get_or_insert(now);
         self.link = error.link;
@@ -200,7 +197,7 @@ impl Progress {
         });
     }
 
-    /// It is there, or about to be stored.
+    /// Resets the progress once the certificate is issued, even if it is not stored yet.
     pub(super) fn succeeded(&mut self) {
         let order = self.order.take();
         *self = Self {
@@ -209,14 +206,16 @@ impl Progress {
         };
     }
 
-    /// What should be said of it, if it is time to: a day after the first failure, or a 24th of a short life.
-    pub(super) fn lack(&self, present: Option<&Present>, now: Timestamp) -> Option<Lack> {
-        let lasting = now.duration_since(self.since?);
-        match present.filter(|present| present.validity.until > now) {
-            None => (lasting >= MISSING).then_some(Lack::Missing),
-            Some(present) => {
-                let patience = due::pause(u32::MAX, present.validity.lifetime());
-                (lasting >= patience).then_some(Lack::Late)
+    /// Returns the problem to report once failures have lasted long enough.
+    ///
+    /// A renewal is overdue a day after the first failure, or after 1/24 of the lifetime of a short-lived certificate.
+    pub(super) fn lack(&self, stored: Option<&Present>, now: Timestamp) -> Option<Lack> {
+        let failing_for = now.duration_since(self.since?);
+        match stored.filter(|stored| stored.validity.until > now) {
+            None => (failing_for >= MISSING).then_some(Lack::Missing),
+            Some(stored) => {
+                let grace_period = due::pause(u32::MAX, stored.validity.lifetime());
+                (failing_for >= grace_period).then_some(Lack::Late)
             }
         }
     }

@@ -30,23 +30,23 @@ fn present(names: &str) -> Present {
 }
 
 #[test]
-fn what_is_missing_foreign_or_for_other_names_is_due_and_the_rest_in_time() {
+fn missing_uploaded_or_mismatched_certificate_is_due_immediately() {
     let progress = Progress::default();
-    let due = |present: Option<Present>| {
-        progress.due(&order("a.example, b.example"), present.as_ref(), now())
+    let due = |stored: Option<Present>| {
+        progress.due(&order("a.example, b.example"), stored.as_ref(), now())
     };
     assert_eq!(due(None), now());
     assert_eq!(due(Some(present("a.example"))), now());
-    let by_hand = Present {
+    let uploaded = Present {
         directory: None,
         ..present("a.example b.example")
     };
-    assert_eq!(due(Some(by_hand)), now());
-    let wanted = Present {
+    assert_eq!(due(Some(uploaded)), now());
+    let requested = Present {
         is_wanted: true,
         ..present("a.example b.example")
     };
-    assert_eq!(due(Some(wanted)), now(), "a user requested a renewal");
+    assert_eq!(due(Some(requested)), now(), "a user requested a renewal");
     assert_eq!(
         due(Some(present("b.example a.example"))),
         now() + DAY * 59,
@@ -55,19 +55,19 @@ fn what_is_missing_foreign_or_for_other_names_is_due_and_the_rest_in_time() {
 }
 
 #[test]
-fn somebody_may_want_it_at_once_also_after_a_failure() {
+fn renewal_request_cancels_backoff() {
     let mut progress = Progress::default();
     progress.failed(AcmeError::new(Kind::Refused, "no"), None, now());
     assert_eq!(progress.begin(now()), None);
     progress.ask();
-    let own = present("a.example");
-    assert_eq!(progress.due(&order("a.example"), Some(&own), now()), now());
-    let manner = progress.begin(now()).unwrap();
-    assert!(manner.rehearses, "an order after a failure uses staging first");
+    let stored = present("a.example");
+    assert_eq!(progress.due(&order("a.example"), Some(&stored), now()), now());
+    let options = progress.begin(now()).unwrap();
+    assert!(options.rehearses, "an order after a failure uses staging first");
 }
 
 #[test]
-fn an_order_that_was_corrected_is_tried_at_once() {
+fn changed_order_cancels_backoff() {
     let mut progress = Progress::default();
     progress.follow(&order("a.example"));
     progress.failed(AcmeError::new(Kind::Refused, "no"), None, now());
@@ -78,22 +78,22 @@ fn an_order_that_was_corrected_is_tried_at_once() {
 }
 
 #[test]
-fn names_that_lead_elsewhere_cost_no_order_for_a_while() {
+fn failing_preflight_is_skipped_after_ten_minutes() {
     let mut progress = Progress::default();
     let mut at = now();
     for _ in 0..10 {
-        let manner = progress.begin(at).unwrap();
-        assert!(manner.looks && !manner.rehearses);
+        let options = progress.begin(at).unwrap();
+        assert!(options.looks && !options.rehearses);
         progress.is_elsewhere("elsewhere".to_owned(), at);
         assert_eq!(progress.begin(at), None);
         at += MINUTE;
     }
-    let manner = progress.begin(at).unwrap();
-    assert!(!manner.looks && manner.rehearses);
+    let options = progress.begin(at).unwrap();
+    assert!(!options.looks && options.rehearses);
 }
 
 #[test]
-fn an_issuer_that_wants_to_be_left_alone_is() {
+fn retry_after_is_respected() {
     let mut progress = Progress::default();
     let later = now() + DAY * 3;
     let mut error = AcmeError::new(Kind::Refused, "too many");
@@ -104,20 +104,20 @@ fn an_issuer_that_wants_to_be_left_alone_is() {
 }
 
 #[test]
-fn a_lack_is_told_when_it_lasts() {
+fn problem_is_reported_after_grace_period() {
     let mut progress = Progress::default();
-    let own = present("a.example");
-    progress.failed(AcmeError::new(Kind::Refused, "no"), Some(&own), now());
-    let lack = |present, after| progress.lack(present, now() + after);
-    assert_eq!(lack(None, MINUTE * 9), None);
-    assert_eq!(lack(None, MINUTE * 10), Some(Lack::Missing));
-    assert_eq!(lack(Some(&own), DAY - MINUTE), None);
-    assert_eq!(lack(Some(&own), DAY), Some(Lack::Late));
-    assert_eq!(lack(Some(&own), DAY * 90), Some(Lack::Missing));
+    let stored = present("a.example");
+    progress.failed(AcmeError::new(Kind::Refused, "no"), Some(&stored), now());
+    let problem = |certificate, after| progress.lack(certificate, now() + after);
+    assert_eq!(problem(None, MINUTE * 9), None);
+    assert_eq!(problem(None, MINUTE * 10), Some(Lack::Missing));
+    assert_eq!(problem(Some(&stored), DAY - MINUTE), None);
+    assert_eq!(problem(Some(&stored), DAY), Some(Lack::Late));
+    assert_eq!(problem(Some(&stored), DAY * 90), Some(Lack::Missing));
 }
 
 #[test]
-fn an_issuer_that_waits_for_a_person_is_asked_once_until_one_wants_it() {
+fn paused_account_is_retried_only_on_request() {
     let mut progress = Progress::default();
     let mut paused = AcmeError::new(Kind::Refused, "paused");
     paused.retry_after = Some(Timestamp::MAX);
@@ -130,27 +130,27 @@ fn an_issuer_that_waits_for_a_person_is_asked_once_until_one_wants_it() {
 }
 
 #[test]
-fn an_issuer_that_is_down_for_a_month_is_asked_daily_and_told_of_after_a_day() {
-    // It has 30 days left, as when it is due.
-    let mut own = present("a.example");
-    own.validity.from = now() - DAY * 60;
-    own.validity.until = now() + DAY * 30;
+fn ca_outage_is_retried_daily_and_reported_after_a_day() {
+    // The certificate has 30 days left, so its renewal has just become due.
+    let mut stored = present("a.example");
+    stored.validity.from = now() - DAY * 60;
+    stored.validity.until = now() + DAY * 30;
     let order = order("a.example");
     let mut progress = Progress::default();
-    let (mut attempts, mut told) = (0, None);
+    let (mut attempts, mut reported_at) = (0, None);
     for minute in 0..30 * 24 * 60 {
         let at = now() + MINUTE * minute;
-        if progress.due(&order, Some(&own), at) <= at && progress.begin(at).is_some() {
+        if progress.due(&order, Some(&stored), at) <= at && progress.begin(at).is_some() {
             attempts += 1;
             let down = AcmeError::new(Kind::Unreachable, "no answer");
-            progress.failed(down, Some(&own), at);
+            progress.failed(down, Some(&stored), at);
         }
-        let lack = progress.lack(Some(&own), at);
-        assert_ne!(lack, Some(Lack::Missing), "the old certificate is still valid");
-        told = told.or(lack.map(|_| minute));
+        let problem = progress.lack(Some(&stored), at);
+        assert_ne!(problem, Some(Lack::Missing), "the old certificate is still valid");
+        reported_at = reported_at.or(problem.map(|_| minute));
     }
-    assert_eq!(told, Some(24 * 60));
+    assert_eq!(reported_at, Some(24 * 60));
     assert!((30..40).contains(&attempts), "{attempts}");
     progress.succeeded();
-    assert_eq!(progress.lack(Some(&own), now() + DAY * 30), None);
+    assert_eq!(progress.lack(Some(&stored), now() + DAY * 30), None);
 }

@@ -1,4 +1,4 @@
-//! Requests to the loop that orders certificates.
+//! Requests from RPC handlers to the ACME controller.
 
 use std::sync::Arc;
 
@@ -7,45 +7,45 @@ use tokio::sync::oneshot;
 
 use crate::task_handle::TaskHandle;
 
-/// Of the loop that orders.
+/// The handle through which RPC handlers send requests to the ACME controller and read its status.
 pub type AcmeHandle = Arc<TaskHandle<Request, v1::ListCertificateOrdersResponse>>;
 
-/// Certificates are to be ordered at once.
+/// A request to order certificates now, even if they are not due.
 pub struct Request {
     pub(super) names: Vec<String>,
-    /// Others may have their keys: those that there are, are to be revoked.
+    /// Whether to revoke the current certificates, because their keys may be compromised.
     pub(super) revokes: bool,
-    /// Who wants it.
     pub(super) author: String,
     pub(super) reply: oneshot::Sender<Result<Vec<String>, Unordered>>,
 }
 
-/// Why they are not.
 #[derive(Debug)]
 pub(crate) enum Unordered {
-    /// This node does not lead, or no longer.
+    /// This node is not the leader, or has stepped down.
     NotLeading,
-    /// The spec orders none of that name.
+    /// The spec orders no certificate with this name.
     Unknown(String),
-    /// It could not be written down, so that the next leader would not know of it.
+    /// The request could not be stored, so the next leader would not know about it.
     Unwritten(Failure),
 }
 
 impl TaskHandle<Request, v1::ListCertificateOrdersResponse> {
-    /// Has the certificates `names` ordered at once, whenever they are due, in the name of `author`; and those that there are revoked
-    /// then, if `revokes`. Returns those that the fleet cannot have revoked, since it did not get them itself.
+    /// Requests an immediate renewal of the certificates `names`. With `revoke`, the current certificates are revoked
+    /// once replaced.
+    ///
+    /// Returns the names of the certificates that cannot be revoked because the fleet did not order them.
     pub(crate) async fn order(
         &self,
         names: Vec<String>,
-        revokes: bool,
+        revoke: bool,
         author: String,
     ) -> Result<Vec<String>, Unordered> {
-        let asked = self.answer(|reply| Request {
+        let response = self.answer(|reply| Request {
             names,
-            revokes,
+            revokes: revoke,
             author,
             reply,
         });
-        asked.await.unwrap_or(Err(Unordered::NotLeading))
+        response.await.unwrap_or(Err(Unordered::NotLeading))
     }
 }

@@ -1,4 +1,4 @@
-//! Certificates that the fleet orders by itself: what callers are told of that and ask for; all of it is the leader's.
+//! RPC handlers for ACME orders and accounts.
 #![expect(missing_docs, reason = "admin.proto documents the RPCs")]
 
 use std::collections::BTreeMap;
@@ -30,24 +30,24 @@ pub async fn order(
     request: Request<v1::OrderCertificateRequest>,
 ) -> Answer<v1::OrderCertificateResponse> {
     let (note, author, request) = received(request)?;
-    let wanted = match (request.all, request.name.as_str()) {
+    let requested_name = match (request.all, request.name.as_str()) {
         (true, "") => None,
         (true, _) => Err(Failure::invalid("name", "specify either a name or `all`, not both"))?,
         (false, name) => Some(required::<String>("name", name)?),
     };
-    note.about(wanted.as_deref().unwrap_or("all certificates"));
+    note.about(requested_name.as_deref().unwrap_or("all certificates"));
     fleet.expect_leader()?;
     let newest = fleet.specs.newest();
     let orders = newest.iter().flat_map(|newest| &newest.spec.certificates);
     let ordered: Vec<String> = orders
         .map(|order| order.name().to_owned())
-        .filter(|name| wanted.as_ref().is_none_or(|wanted| wanted == name))
+        .filter(|name| requested_name.as_ref().is_none_or(|requested_name| requested_name == name))
         .collect();
-    if let (Some(name), []) = (&wanted, ordered.as_slice()) {
+    if let (Some(name), []) = (&requested_name, ordered.as_slice()) {
         Err(unordered(name))?;
     }
-    let asked = acme.order(ordered.clone(), request.revoke, author.clone());
-    let unrevoked = asked.await.map_err(|why| match why {
+    let renewal = acme.order(ordered.clone(), request.revoke, author.clone());
+    let unrevoked = renewal.await.map_err(|error| match error {
         Unordered::NotLeading => has_just_begun(),
         Unordered::Unknown(name) => unordered(&name),
         Unordered::Unwritten(failure) => failure,
@@ -108,7 +108,7 @@ pub async fn put_issuer(
     let (note, author, request) = received(request)?;
     note.about(request.directory.as_str());
 
-    let own = match request.account_key_pem.as_str() {
+    let imported = match request.account_key_pem.as_str() {
         "" => None,
         pem => {
             let account = account_of(&Confidential::new(pem));
@@ -135,14 +135,14 @@ pub async fn put_issuer(
              such as https://ca.example.com/acme/directory";
         Err(Failure::invalid("directory", problem))?;
     }
-    if binding.is_none() && own.is_none() {
+    if binding.is_none() && imported.is_none() {
         Err(Failure::invalid(
             "key_id",
             "specify a key ID and an HMAC key for external account binding, or an account key",
         ))?;
     }
-    // What there is when the fleet has no key yet.
-    let new = new_account().map_err(|error| Failure::Internal(error.words))?;
+    // This key is used only if the fleet has no account key yet.
+    let generated = new_account().map_err(|error| Failure::Internal(error.words))?;
     writer.fleet.expect_leader()?;
     let comment = match request.comment.as_str() {
         "" => format!("put the ACME account for {}", request.directory),
@@ -152,31 +152,33 @@ pub async fn put_issuer(
     let written = writer.edit(KeyChoice::Same, &intent, |secrets| {
         put(
             secrets,
-            own.as_ref(),
-            &new,
+            imported.as_ref(),
+            &generated,
             (&request.directory, binding.as_ref()),
         )
     });
     Ok(written.await?.answer(&note))
 }
 
-/// Has the fleet use the key of `own`, if there is one, or of `new`, if it has none yet; and the customer's account.
+/// Stores the account key and the external account binding, and returns whether the secrets changed.
+///
+/// An `imported` key replaces the current key. The `generated` key is used only if there is neither.
 fn put(
     secrets: &mut Secrets,
-    own: Option<&AcmeAccount>,
-    new: &AcmeAccount,
+    imported: Option<&AcmeAccount>,
+    generated: &AcmeAccount,
     (directory, binding): (&str, Option<&AccountBinding>),
 ) -> Result<bool, Failure> {
-    let mut account = secrets.acme().unwrap_or(new).clone();
-    if let Some(own) = own.filter(|own| own.thumbprint != account.thumbprint) {
-        // Accounts of the former key are none of this one.
+    let mut account = secrets.acme().unwrap_or(generated).clone();
+    if let Some(imported) = imported.filter(|imported| imported.thumbprint != account.thumbprint) {
+        // Accounts belong to the former key, so only the external account bindings are kept.
         let issuers = std::mem::take(&mut account.issuers).into_iter();
         let bound = issuers.filter_map(|(directory, mut issuer)| {
             (issuer.account, issuer.former_key) = (None, None);
             issuer.binding.is_some().then_some((directory, issuer))
         });
         account.issuers = bound.collect::<BTreeMap<_, _>>();
-        (account.key, account.thumbprint) = (own.key.clone(), own.thumbprint.clone());
+        (account.key, account.thumbprint) = (imported.key.clone(), imported.thumbprint.clone());
     }
     if let Some(binding) = binding {
         let issuer = account.issuers.entry(directory.to_owned()).or_default();

@@ -1,4 +1,4 @@
-//! How it stands with the certificates that the spec orders, as messages of the wire.
+//! Builds the `ListCertificateOrders` response from the controller's state.
 
 use hafleet_api::{convert, v1};
 use hafleet_model::secrets::{AcmeAccount, CertificateName};
@@ -7,31 +7,30 @@ use jiff::Timestamp;
 
 use super::term_state::TermState;
 
-/// How it stands with each of `orders`.
 pub(super) fn list_of(
     orders: &[CertificateOrder],
-    lead: &TermState,
+    state: &TermState,
     account: Option<&AcmeAccount>,
     now: Timestamp,
 ) -> v1::ListCertificateOrdersResponse {
-    let unrevoked = |name: &str| {
+    let revocation_status = |name: &str| {
         let mut to_revoke = account.into_iter().flat_map(|account| &account.to_revoke);
         let (sha256, _) = to_revoke.find(|(_, replaced)| replaced.name == name)?;
-        Some(match lead.chores.words(sha256) {
+        Some(match state.chores.words(sha256) {
             "" => "waiting for the ACME CA".to_owned(),
-            words => words.to_owned(),
+            error => error.to_owned(),
         })
     };
-    let told = orders.iter().filter_map(|order| {
+    let statuses = orders.iter().filter_map(|order| {
         let name = CertificateName::new(order.name()).ok()?;
-        let progress = lead.progress.get(&name).cloned().unwrap_or_default();
-        let present = lead.present.get(&name);
-        let is_exposed = present.is_some_and(|present| present.is_exposed);
-        let unrevoked = match is_exposed {
+        let progress = state.progress.get(&name).cloned().unwrap_or_default();
+        let stored = state.present.get(&name);
+        let is_compromised = stored.is_some_and(|stored| stored.is_exposed);
+        let unrevoked = match is_compromised {
             true => Some("waiting for the replacement certificate".to_owned()),
-            false => unrevoked(order.name()),
+            false => revocation_status(order.name()),
         };
-        let due = progress.due(order, present, now);
+        let due = progress.due(order, stored, now);
         let issuers = order.issuers.iter();
         let timestamp = |at: Timestamp| convert::timestamp(at.as_millisecond());
         Some(v1::CertificateOrder {
@@ -45,14 +44,14 @@ pub(super) fn list_of(
             due: Some(timestamp(due)),
             is_running: progress.is_running,
             problem: match (&progress.words, &progress.link) {
-                (Some(words), Some(link)) => format!("{words}: {link}"),
-                (words, _) => words.clone().unwrap_or_default(),
+                (Some(error), Some(link)) => format!("{error}: {link}"),
+                (error, _) => error.clone().unwrap_or_default(),
             },
             next_attempt: progress.next_attempt().map(timestamp),
             unrevoked: unrevoked.unwrap_or_default(),
         })
     });
     v1::ListCertificateOrdersResponse {
-        orders: told.collect(),
+        orders: statuses.collect(),
     }
 }

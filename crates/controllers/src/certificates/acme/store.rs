@@ -1,4 +1,4 @@
-//! What of the certificates that were ordered is stored among the fleet's secrets.
+//! Stores the ACME account, renewal requests and issued certificates in the fleet's secrets.
 
 use std::collections::BTreeMap;
 
@@ -20,15 +20,15 @@ use super::requests::Unordered;
 use super::term_state::TermState;
 use crate::certificates::writer::CertificateChange;
 
-/// The longest comment that is made here, in characters: the names of some 40 certificates.
+/// The length limit of a generated revision comment, enough for about 40 certificate names.
 const MAX_COMMENT_CHARS: usize = 1_000;
 
-/// Around a certificate in PEM. What clients are shown is the first.
+/// The PEM delimiters of a certificate. The first certificate in a bundle is the leaf.
 const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 const END: &str = "-----END CERTIFICATE-----";
 
 impl AcmeController {
-    /// Gives the fleet the key by which issuers know it.
+    /// Generates and stores the fleet's ACME account key, unless it already has one.
     pub(super) async fn make_account(&self) -> Outcome {
         let account = match new_account() {
             Ok(account) => account,
@@ -50,12 +50,14 @@ impl AcmeController {
         }
     }
 
-    /// Writes down that others are wanted in the place of the certificates `names`, so that any leader orders them; and revokes those that
-    /// there are, if `revokes`. Returns those that the fleet has and cannot have revoked, since it did not get them itself.
+    /// Marks the certificates `names` for renewal, and with `revoke` for revocation, so that any leader acts on the
+    /// request.
+    ///
+    /// Returns the names of the certificates that cannot be revoked because the fleet did not order them.
     pub(super) async fn want(
         &self,
         names: &[String],
-        revokes: bool,
+        revoke: bool,
         author: String,
     ) -> Result<Vec<String>, Unordered> {
         let secrets = || {
@@ -65,8 +67,8 @@ impl AcmeController {
         if secrets()?.acme().is_none() {
             return Ok(Vec::new());
         }
-        let what = if revokes { "revoked" } else { "renewed" };
-        let comment = format!("to be {what}: {}", names.join(", "));
+        let action = if revoke { "revoked" } else { "renewed" };
+        let comment = format!("to be {action}: {}", names.join(", "));
         let comment = comment.chars().take(MAX_COMMENT_CHARS).collect();
         let intent = Intent::new(author, comment, false);
         let written = self.writer.edit(KeyChoice::Same, &intent, |secrets| {
@@ -76,46 +78,46 @@ impl AcmeController {
             let issued = account.issued.iter_mut();
             for (_, issued) in issued.filter(|(name, _)| is_among(names, name)) {
                 issued.is_wanted = true;
-                issued.is_exposed |= revokes;
+                issued.is_exposed |= revoke;
             }
             secrets
                 .put_acme(account)
                 .map_err(|error| unstorable(&error))
         });
         written.await.map_err(Unordered::Unwritten)?;
-        if !revokes {
+        if !revoke {
             return Ok(Vec::new());
         }
         let secrets = secrets()?;
-        let by_hand = secrets.iter().filter(|(name, pem)| {
+        let uploaded = secrets.iter().filter(|(name, pem)| {
             let issued = secrets.acme().and_then(|account| account.issued.get(name));
             let bundle = Bundle::read([pem.expose()]).ok();
-            let shown = bundle.as_ref().map(|bundle| &bundle.leaf().sha256);
-            is_among(names, name) && issued.map(|issued| &issued.sha256) != shown
+            let fingerprint = bundle.as_ref().map(|bundle| &bundle.leaf().sha256);
+            is_among(names, name) && issued.map(|issued| &issued.sha256) != fingerprint
         });
-        Ok(by_hand.map(|(name, _)| name.to_string()).collect())
+        Ok(uploaded.map(|(name, _)| name.to_string()).collect())
     }
 
-    /// Stores all that is ready in one write, and what issuers have done besides.
-    pub(super) async fn store(&self, lead: &mut TermState) -> Result<(), Failure> {
-        let (mut made, mut useless) = (Vec::new(), Vec::new());
-        for (name, one) in &lead.ready {
+    /// Stores all issued certificates and removes completed maintenance jobs, in one write.
+    pub(super) async fn store(&self, state: &mut TermState) -> Result<(), Failure> {
+        let (mut valid, mut invalid) = (Vec::new(), Vec::new());
+        for (name, certificate) in &state.ready {
             let change = CertificateChange::Put {
-                pem: one.pem.clone(),
+                pem: certificate.pem.clone(),
                 allow_expired: false,
             };
             match self.writer.examine(&change).await {
-                Ok(Some(bundle)) => made.push((name, one, bundle)),
+                Ok(Some(bundle)) => valid.push((name, certificate, bundle)),
                 Ok(None) => {}
                 Err(error @ Failure::InvalidArgument { .. }) => {
-                    let words = format!("the ACME CA issued an unusable certificate: {error}");
-                    useless.push((name.clone(), AcmeError::new(Kind::Refused, words)));
+                    let message = format!("the ACME CA issued an unusable certificate: {error}");
+                    invalid.push((name.clone(), AcmeError::new(Kind::Refused, message)));
                 }
                 Err(error) => return Err(error),
             }
         }
-        let names: Vec<_> = made.iter().map(|(name, ..)| name.to_string()).collect();
-        let done = lead.chores.done();
+        let names: Vec<_> = valid.iter().map(|(name, ..)| name.to_string()).collect();
+        let completed = state.chores.done();
         let comment = match names.as_slice() {
             [] => "record completed revocations and ACME key rollovers".to_owned(),
             names => format!("issued {}", names.join(", ")),
@@ -123,29 +125,29 @@ impl AcmeController {
         let comment = comment.chars().take(MAX_COMMENT_CHARS).collect();
         let intent = Intent::new(self.author.clone(), comment, false);
         let written = self.writer.edit(KeyChoice::Same, &intent, |secrets| {
-            put_all(secrets, &made, &done).map_err(|error| unstorable(&error))
+            put_all(secrets, &valid, &completed).map_err(|error| unstorable(&error))
         });
         written.await?;
-        for (name, one, bundle) in &made {
+        for (name, certificate, bundle) in &valid {
             tracing::info!(certificate = %name, "stored a new certificate");
-            // Known at once, lest it be ordered again.
-            let present = Present::of(bundle.leaf(), Some(&issued(one, bundle)));
-            lead.present.insert((*name).clone(), present);
+            // Update the cache immediately, so that the certificate is not ordered again.
+            let stored = Present::of(bundle.leaf(), Some(&issued(certificate, bundle)));
+            state.present.insert((*name).clone(), stored);
         }
         let now = Timestamp::now();
-        for (name, error) in useless {
+        for (name, error) in invalid {
             tracing::error!(certificate = %name, %error, "certificate order failed");
-            let progress = lead.progress.entry(name.clone()).or_default();
-            progress.failed(error, lead.present.get(&name), now);
+            let progress = state.progress.entry(name.clone()).or_default();
+            progress.failed(error, state.present.get(&name), now);
         }
-        lead.ready.clear();
-        lead.ready_since = None;
+        state.ready.clear();
+        state.ready_since = None;
         Ok(())
     }
 }
 
 fn is_among(names: &[String], name: &CertificateName) -> bool {
-    names.iter().any(|wanted| wanted == name.as_str())
+    names.iter().any(|candidate| candidate == name.as_str())
 }
 
 fn unstorable(error: &SecretsError) -> Failure {
@@ -154,28 +156,28 @@ fn unstorable(error: &SecretsError) -> Failure {
 
 fn put_all(
     secrets: &mut Secrets,
-    made: &[(&CertificateName, &Made, Bundle)],
-    done: &[Chore],
+    certificates: &[(&CertificateName, &Made, Bundle)],
+    completed: &[Chore],
 ) -> Result<bool, SecretsError> {
     let Some(mut account) = secrets.acme().cloned() else {
         return Ok(false);
     };
-    for chore in done {
-        chore.forget(&mut account);
+    for job in completed {
+        job.forget(&mut account);
     }
     let mut is_changed = false;
-    for (name, one, bundle) in made {
-        let exposed = exposed(secrets, name, account.issued.get(*name));
-        account.to_revoke.extend(exposed);
+    for (name, certificate, bundle) in certificates {
+        let revocation = exposed(secrets, name, account.issued.get(*name));
+        account.to_revoke.extend(revocation);
         is_changed |= secrets.put((*name).clone(), bundle.pem().clone())?;
-        let issuer = account.issuers.entry(one.directory.clone()).or_default();
-        issuer.account = Some(one.account.clone());
-        account.issued.insert((*name).clone(), issued(one, bundle));
+        let issuer = account.issuers.entry(certificate.directory.clone()).or_default();
+        issuer.account = Some(certificate.account.clone());
+        account.issued.insert((*name).clone(), issued(certificate, bundle));
     }
     Ok(secrets.put_acme(account)? || is_changed)
 }
 
-/// The certificate `name` as one that is to be revoked once it is replaced, if others may have its key.
+/// Returns the revocation record for the current certificate `name`, if its key may be compromised.
 fn exposed(
     secrets: &Secrets,
     name: &CertificateName,
@@ -195,25 +197,25 @@ fn exposed(
     (leaf.sha256 == issued.sha256).then(|| (leaf.sha256.clone(), replaced))
 }
 
-fn issued(made: &Made, bundle: &Bundle) -> Issued {
+fn issued(certificate: &Made, bundle: &Bundle) -> Issued {
     Issued {
-        directory: made.directory.clone(),
+        directory: certificate.directory.clone(),
         sha256: bundle.leaf().sha256.clone(),
         is_exposed: false,
         is_wanted: false,
     }
 }
 
-/// The certificates that the fleet has of those that are ordered.
+/// Returns the stored certificate of each order that has one.
 pub(super) fn present(
     orders: &[CertificateOrder],
     secrets: &Secrets,
 ) -> BTreeMap<CertificateName, Present> {
-    let found = orders.iter().filter_map(|order| {
+    let certificates = orders.iter().filter_map(|order| {
         let name = CertificateName::new(order.name()).ok()?;
         let bundle = Bundle::read([secrets.get(&name)?.expose()]).ok()?;
         let issued = secrets.acme().and_then(|acme| acme.issued.get(&name));
         Some((name, Present::of(bundle.leaf(), issued)))
     });
-    found.collect()
+    certificates.collect()
 }

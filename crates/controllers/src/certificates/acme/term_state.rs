@@ -1,4 +1,5 @@
-//! What is under way at issuers while this node leads.
+//! The ACME controller's state for one leadership term: running tasks, order progress and certificates that are not
+//! stored yet.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,41 +20,41 @@ use super::order::{Job, Made, Undone};
 use super::progress::{Present, Progress};
 use super::zones::{ChallengeZones, zone_of};
 
-/// How many orders are under way at once.
+/// The limit on concurrent orders, renewal window queries and maintenance jobs.
 const AT_ONCE: usize = 4;
-/// How long a renewed certificate may wait for others, with which it is stored in one write. If the leader dies meanwhile, it is lost.
+/// How long a renewed certificate may wait to be stored in one batch with others. It is lost if the leader dies in the
+/// meantime.
 const GATHERING: Duration = Duration::from_secs(60);
 
-/// What has become of something that was begun.
+/// The result of a background task.
 pub(super) enum Ended {
-    /// The certificate was ordered.
     Ordered(CertificateName, Result<Made, Undone>),
-    /// Its issuer was asked when to renew it.
+    /// The renewal window that the CA suggests, and the time of the next query.
     Asked(CertificateName, Option<(Window, Timestamp)>),
-    /// An issuer was to do something else.
     Done(Chore, Result<(), AcmeError>),
-    /// What an earlier leader left in a zone is gone, or will be with the next order there.
+    /// An earlier leader's challenge records were removed from a zone. After a failure, the next order in that zone
+    /// removes them.
     Swept,
 }
 
-/// What there is only while this node leads.
+/// State that is dropped when this node stops leading.
 pub(super) struct TermState {
     pub(super) term: Term,
     pub(super) known: Arc<Known>,
-    /// The fleet's key at those that are open.
+    /// The thumbprint of the account key that the cached CA clients use.
     thumbprint: String,
     zones: Arc<ChallengeZones>,
-    /// Whether it was looked what an earlier leader has left in these.
+    /// Whether the removal of earlier leaders' challenge records has started.
     has_swept: bool,
-    /// Dropped with the rest, which ends them.
+    /// Background tasks, which are aborted when this state is dropped.
     pub(super) running: JoinSet<Ended>,
     pub(super) ended: Vec<Ended>,
     pub(super) progress: BTreeMap<CertificateName, Progress>,
     pub(super) chores: Chores,
-    /// Certificates that wait to be stored, and since when the first does.
+    /// Issued certificates that are not stored yet. `ready_since` is the time at which the oldest was issued.
     pub(super) ready: BTreeMap<CertificateName, Made>,
     pub(super) ready_since: Option<Timestamp>,
-    /// What the fleet has, as of the secrets and the spec with these stamps.
+    /// The stored certificates, cached for the revision IDs of the secrets and the spec in `stored_revisions`.
     pub(super) present: BTreeMap<CertificateName, Present>,
     pub(super) present_of: Option<(Option<Stamp>, Stamp)>,
 }
@@ -77,13 +78,13 @@ impl TermState {
         }
     }
 
-    /// Takes down what has become of orders.
+    /// Records the results of finished tasks.
     pub(super) fn take_ended(&mut self, now: Timestamp) {
-        while let Some(Ok(ended)) = self.running.try_join_next() {
-            self.ended.push(ended);
+        while let Some(Ok(finished)) = self.running.try_join_next() {
+            self.ended.push(finished);
         }
-        for ended in std::mem::take(&mut self.ended) {
-            match ended {
+        for finished in std::mem::take(&mut self.ended) {
+            match finished {
                 Ended::Ordered(name, result) => self.ordered(name, result, now),
                 Ended::Asked(name, window) => {
                     self.progress.entry(name).or_default().answered(window, now);
@@ -97,14 +98,14 @@ impl TermState {
     fn ordered(&mut self, name: CertificateName, result: Result<Made, Undone>, now: Timestamp) {
         let progress = self.progress.entry(name.clone()).or_default();
         match result {
-            Ok(made) => {
+            Ok(certificate) => {
                 progress.succeeded();
-                self.ready.insert(name, made);
+                self.ready.insert(name, certificate);
                 self.ready_since.get_or_insert(now);
             }
-            Err(Undone::Elsewhere(words)) => {
-                tracing::info!(certificate = %name, words, "preflight check failed; not ordering the certificate yet");
-                progress.is_elsewhere(words, now);
+            Err(Undone::Elsewhere(reason)) => {
+                tracing::info!(certificate = %name, words = reason, "preflight check failed; not ordering the certificate yet");
+                progress.is_elsewhere(reason, now);
             }
             Err(Undone::Failed(error)) => {
                 tracing::warn!(certificate = %name, %error, "certificate order failed");
@@ -113,16 +114,17 @@ impl TermState {
         }
     }
 
-    /// Whether what is ready is to be stored now.
+    /// Returns whether pending results should be stored now. A first certificate under its name never waits for a
+    /// batch.
     pub(super) fn is_to_store(&self, now: Timestamp) -> bool {
         let mut ready = self.ready.keys();
         let has_new = ready.any(|name| !self.present.contains_key(name));
-        let is_any = !self.ready.is_empty() || !self.chores.done().is_empty();
+        let has_results = !self.ready.is_empty() || !self.chores.done().is_empty();
         let is_busy = !self.running.is_empty();
-        is_any && (has_new || is_time(self.ready_since, is_busy, now))
+        has_results && (has_new || is_time(self.ready_since, is_busy, now))
     }
 
-    /// Starts what is due, as far as there may be more.
+    /// Starts the tasks that are due, up to [`MAX_CONCURRENT_TASKS`].
     pub(super) fn begin(
         &mut self,
         loaded: &LoadedSpec,
@@ -140,64 +142,64 @@ impl TermState {
             self.thumbprint.clone_from(&account.thumbprint);
             self.known = Arc::default();
         }
-        let issuers = Issuers::new(account, loaded, &self.known);
+        let clients = Issuers::new(account, loaded, &self.known);
         self.chores.follow(account, now);
-        self.order(loaded, secrets, (cluster, &issuers), now);
+        self.order(loaded, secrets, (cluster, &clients), now);
         while self.running.len() < AT_ONCE
-            && let Some(chore) = self.chores.begin(now)
+            && let Some(job) = self.chores.begin(now)
         {
-            let (issuers, orders) = (issuers.clone(), loaded.spec.certificates.clone());
+            let (clients, orders) = (clients.clone(), loaded.spec.certificates.clone());
             self.running.spawn(async move {
-                let done = chore.run(&issuers, &orders).await;
-                Ended::Done(chore, done)
+                let result = job.run(&clients, &orders).await;
+                Ended::Done(job, result)
             });
         }
     }
 
-    /// Starts the orders that are due, and asks issuers when others will be.
+    /// Starts the orders that are due, and queries the renewal windows of the other certificates.
     fn order(
         &mut self,
         loaded: &LoadedSpec,
         secrets: &Secrets,
-        (cluster, issuers): (&Cluster, &Issuers),
+        (cluster, clients): (&Cluster, &Issuers),
         now: Timestamp,
     ) {
         let orders = &loaded.spec.certificates;
-        let named = |order: &CertificateOrder| CertificateName::new(order.name()).ok();
-        let names: Vec<_> = orders.iter().filter_map(named).collect();
+        let name_of = |order: &CertificateOrder| CertificateName::new(order.name()).ok();
+        let names: Vec<_> = orders.iter().filter_map(name_of).collect();
         self.progress.retain(|name, _| names.contains(name));
         for order in orders {
-            let Some(name) = named(order) else { continue };
+            let Some(name) = name_of(order) else { continue };
             if self.running.len() >= AT_ONCE {
                 return;
             }
-            let present = self.present.get(&name);
+            let stored = self.present.get(&name);
             let progress = self.progress.entry(name.clone()).or_default();
             progress.follow(order);
             if self.ready.contains_key(&name) {
                 continue;
             }
-            let is_due = progress.due(order, present, now) <= now;
-            let manner = progress.begin(now).filter(|_| is_due);
-            let asks =
-                manner.is_none() && present.is_some_and(|present| progress.asks(present, now));
-            if manner.is_none() && !asks {
+            let is_due = progress.due(order, stored, now) <= now;
+            let options = progress.begin(now).filter(|_| is_due);
+            let queries_window =
+                options.is_none() && stored.is_some_and(|stored| progress.asks(stored, now));
+            if options.is_none() && !queries_window {
                 continue;
             }
-            progress.is_running = manner.is_some();
-            let maker = present.and_then(|present| present.directory.clone());
-            let before: Option<Confidential> = secrets.get(&name).cloned();
+            progress.is_running = options.is_some();
+            let directory = stored.and_then(|stored| stored.directory.clone());
+            let previous: Option<Confidential> = secrets.get(&name).cloned();
             let job = Job {
                 order: order.clone(),
-                manner: manner.unwrap_or_default(),
-                before: before.zip(maker),
-                issuers: issuers.clone(),
+                manner: options.unwrap_or_default(),
+                before: previous.zip(directory),
+                issuers: clients.clone(),
                 zones: Arc::clone(&self.zones),
                 zone: zone_of(&loaded.spec, order),
                 proofs: Mutex::default(),
                 cluster: cluster.clone(),
             };
-            if manner.is_none() {
+            if options.is_none() {
                 self.running.spawn(async move {
                     let window = job.window().await;
                     let window = window.inspect_err(|error| {
@@ -208,12 +210,12 @@ impl TermState {
                 continue;
             }
             tracing::info!(certificate = %name, "ordering a certificate");
-            let order = async move { Ended::Ordered(name, job.run().await) };
-            self.running.spawn(order);
+            let task = async move { Ended::Ordered(name, job.run().await) };
+            self.running.spawn(task);
         }
     }
 
-    /// Has the zones opened in which names are proved, which removes what an earlier leader has left there.
+    /// Opens every DNS-01 zone of `spec`, which removes the challenge records of earlier leaders.
     fn sweep(&mut self, spec: &Spec) {
         let mut zones = Vec::new();
         for order in &spec.certificates {
@@ -221,9 +223,9 @@ impl TermState {
                 continue;
             };
             zones.push(zone.clone());
-            let all = Arc::clone(&self.zones);
+            let challenge_zones = Arc::clone(&self.zones);
             self.running.spawn(async move {
-                if let Err(error) = all.of(&zone).await {
+                if let Err(error) = challenge_zones.of(&zone).await {
                     tracing::warn!(zone = zone.1, %error, "cannot open the zone for DNS-01 challenges");
                 }
                 Ended::Swept
@@ -232,7 +234,7 @@ impl TermState {
     }
 }
 
-/// Whether renewed certificates are to be stored of which the first is ready `since` then: when no others are under way, or after a while.
+/// Returns whether to store a batch that was started at `since`: when no task is running, or after [`MAX_BATCH_DELAY`].
 fn is_time(since: Option<Timestamp>, is_busy: bool, now: Timestamp) -> bool {
     let has_waited = |since: Timestamp| now.duration_since(since).unsigned_abs() >= GATHERING;
     !is_busy || since.is_some_and(has_waited)

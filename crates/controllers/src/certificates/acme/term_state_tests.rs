@@ -6,20 +6,19 @@ use super::*;
 
 const COUNT: usize = 1_000;
 const HOUR: SignedDuration = SignedDuration::from_hours(1);
-/// How long an order takes.
 const ORDER: SignedDuration = SignedDuration::from_secs(3);
 
 #[test]
-fn a_thousand_certificates_are_renewed_in_their_windows_by_few_writes() {
-    let begin = Timestamp::from_second(1_800_000_000).unwrap();
+fn mass_renewal_meets_windows_and_batches_writes() {
+    let first_issued = Timestamp::from_second(1_800_000_000).unwrap();
     let names = (0..COUNT).map(|number| format!("{{names: [a{number}.example]}}"));
     let names: Vec<_> = names.collect();
     let text = format!("version: 1\ncertificates: [{}]", names.join(", "));
     let orders = spec::load(&text).unwrap().spec.certificates;
-    // They were made one after the other, each for 64 days, and the issuer gives 31 hours to each.
+    // The certificates were issued one second apart. Each is valid for 64 days and has a renewal window of 31 hours.
     let renewals = orders.iter().enumerate().map(|(number, order)| {
-        let from = begin + SignedDuration::from_secs(i64::try_from(number).unwrap());
-        let present = Present {
+        let from = first_issued + SignedDuration::from_secs(i64::try_from(number).unwrap());
+        let certificate = Present {
             validity: Validity {
                 from,
                 until: from + HOUR * 24 * 64,
@@ -37,7 +36,7 @@ fn a_thousand_certificates_are_renewed_in_their_windows_by_few_writes() {
         };
         let mut progress = Progress::default();
         progress.answered(Some((window, start)), from);
-        (progress.due(order, Some(&present), from), window)
+        (progress.due(order, Some(&certificate), from), window)
     });
     let mut waiting: Vec<_> = renewals.collect();
     waiting.sort_by_key(|(due, _)| std::cmp::Reverse(*due));
@@ -50,9 +49,9 @@ fn a_thousand_certificates_are_renewed_in_their_windows_by_few_writes() {
         let now = running.iter().copied().chain(next).min().unwrap();
         let before = running.len();
         running.retain(|end| *end > now);
-        let ended = before - running.len();
-        if ended > 0 {
-            ready += ended;
+        let finished = before - running.len();
+        if finished > 0 {
+            ready += finished;
             since.get_or_insert(now);
         }
         while running.len() < AT_ONCE

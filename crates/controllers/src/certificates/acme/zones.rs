@@ -1,4 +1,4 @@
-//! The zones in which names are proved by DNS.
+//! Publishes DNS-01 challenge records.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -10,11 +10,11 @@ use hafleet_dns::{ProviderError, Zones};
 use hafleet_model::spec::{CertificateOrder, DnsProvider};
 use hafleet_model::{Spec, with_causes};
 
-/// How long name servers may take to have what was written.
+/// How long to wait for challenge records to reach all name servers.
 const PATIENCE: Duration = Duration::from_secs(300);
 const BETWEEN_LOOKS: Duration = Duration::from_secs(1);
 
-/// Those that this node has opened since it leads.
+/// The DNS zones that this node has opened during its leadership term.
 pub(super) struct ChallengeZones {
     zones: Arc<dyn Zones>,
     owner: Owner,
@@ -30,7 +30,7 @@ impl ChallengeZones {
         })
     }
 
-    /// The zone in which the names of `order` are proved. What an earlier leader has left there is removed the first time.
+    /// Returns the zone. On first use, opens it and removes the challenge records of earlier leaders.
     pub(super) async fn of(
         &self,
         (provider, name): &(DnsProvider, String),
@@ -42,7 +42,7 @@ impl ChallengeZones {
         }
         let zone = ChallengeZone::open(&*self.zones, provider, name, self.owner.clone()).await;
         let zone = zone.map_err(|error| failed(&error))?;
-        // A spec can name one zone in two ways, and orders may be under way there.
+        // A spec can name the same zone in two ways. A second sweep would delete the records of running orders.
         let is_swept = open.values().any(|other| other.is_same_zone(&zone));
         let swept = match is_swept {
             true => 0,
@@ -63,14 +63,14 @@ impl ChallengeZones {
         Ok(zone)
     }
 
-    /// Writes the challenge records `proofs`, and waits until all name servers of the zone have them.
+    /// Writes the challenge `records` and waits until all name servers of the zone serve them.
     pub(super) async fn prove(
         &self,
         spec_zone: &(DnsProvider, String),
-        proofs: &Proofs,
+        records: &Proofs,
     ) -> Result<(), AcmeError> {
         let zone = self.of(spec_zone).await?;
-        let written = zone.put(proofs).await;
+        let written = zone.put(records).await;
         if matches!(
             written,
             Err(ChallengeError::Provider(ProviderError::Zone { .. }))
@@ -93,7 +93,7 @@ impl ChallengeZones {
     }
 }
 
-/// What is to stand in DNS, by names.
+/// Groups the values of challenge records by DNS name.
 pub(super) fn by_name(proofs: &[Proof]) -> Proofs {
     let mut by_name = Proofs::new();
     for proof in proofs {
@@ -107,7 +107,7 @@ fn failed(error: &(dyn std::error::Error + 'static)) -> AcmeError {
     AcmeError::new(Kind::Own, with_causes(error))
 }
 
-/// Where the names of `order` are proved, if that is by DNS.
+/// Returns the provider and zone for the DNS-01 challenges of `order`, or `None` if it uses HTTP-01.
 pub(super) fn zone_of(spec: &Spec, order: &CertificateOrder) -> Option<(DnsProvider, String)> {
     let (provider, zone) = spec.zone_of(order)?;
     Some((provider.clone(), zone.to_owned()))
