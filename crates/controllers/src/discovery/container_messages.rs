@@ -8,7 +8,7 @@ use hafleet_discovery::{Address, AddressKind, Answer, Condition, Found, LeftOut,
 
 /// A message that is no answer of a source.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{field} of {id:?} cannot be read")]
+#[error("invalid {field} in container {id:?}")]
 pub struct BadFound {
     field: &'static str,
     id: String,

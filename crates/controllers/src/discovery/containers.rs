@@ -83,10 +83,10 @@ impl Reconcile for ContainersLoop {
         let leader = leader(&self.view.borrow_and_update());
         let said = self.said.borrow_and_update().clone();
         let Some(leader) = leader else {
-            return Outcome::Inert("nobody leads");
+            return Outcome::Inert("there is no leader");
         };
         let Some(said) = said else {
-            return Outcome::Inert("the engine has said nothing yet");
+            return Outcome::Inert("no response from the Docker engine yet");
         };
         let news = (leader, said.count);
         if self.told.as_ref() == Some(&news) {

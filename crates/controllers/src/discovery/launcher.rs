@@ -56,7 +56,7 @@ impl Launch for Launcher {
             Query::Docker => {
                 return Err(SourceError::Unconfigured {
                     what: query.to_string(),
-                    why: "every node publishes its own containers, and nobody asks for them"
+                    why: "every node reports its own containers, so the leader does not poll Docker"
                         .to_owned(),
                 });
             }

@@ -43,14 +43,15 @@ pub async fn confirm(
     let confirm = discovery.confirm(backend.clone(), expected, author);
     let confirmed = tokio::time::timeout(CONFIRM_TIMEOUT, confirm).await;
     let late = |_| {
-        let words = "it takes long to write; `hafleet sources` tells whether it is done";
+        let words = "timed out writing the endpoints; check the result with `hafleet source list`";
         Failure::TimedOut(words.to_owned())
     };
     let confirmed = confirmed.map_err(late)?.map_err(|error| match error {
         Unconfirmed::NotLeading => has_just_begun(),
         Unconfirmed::UnknownBackend { known } => unknown(&backend, &known),
         Unconfirmed::Changed { going } => Failure::invalid("expected", format!(
-                "{going} servers of {backend} would go now, and not these: look at `hafleet sources` again"
+                "the held removals have changed: {going} servers of {backend} would now be removed; \
+                 check `hafleet source list` again"
             )),
         Unconfirmed::Unwritten(reason) => Failure::Internal(reason),
     });
@@ -81,9 +82,9 @@ pub async fn publish(
 
 fn unknown(backend: &str, known: &[String]) -> Failure {
     let problem = match known {
-        [] => format!("{backend:?} has no sources; no backend of the spec has"),
+        [] => format!("{backend:?} has no sources, nor does any other backend"),
         known => format!(
-            "{backend:?} has no sources; these have: {}",
+            "{backend:?} has no sources; backends with sources: {}",
             known.join(", ")
         ),
     };

@@ -83,7 +83,7 @@ fn backend(status: BackendStatus) -> v1::BackendStatus {
     let (waiting, held) = match status.state {
         BackendState::Followed => (String::new(), None),
         BackendState::Waiting(sources) => {
-            let words = format!("no answer yet from {}", sources.join(", "));
+            let words = format!("no response yet from {}", sources.join(", "));
             (words, None)
         }
         BackendState::Held(held) => (String::new(), Some(held_back(held))),
@@ -98,9 +98,9 @@ fn backend(status: BackendStatus) -> v1::BackendStatus {
 
 fn held_back(held: Held<String>) -> v1::HeldBack {
     let reason = match held.reason {
-        Reason::Empty => "all would go at once".to_owned(),
-        Reason::Shrink { going, of } => format!("{going} of {of} would go at once"),
-        Reason::Flapping => "they come and go".to_owned(),
+        Reason::Empty => "all servers would be removed at once".to_owned(),
+        Reason::Shrink { going, of } => format!("{going} of {of} servers would be removed at once"),
+        Reason::Flapping => "servers are flapping".to_owned(),
     };
     v1::HeldBack {
         reason,
@@ -136,7 +136,7 @@ pub(crate) fn source_conditions(status: &Status) -> BTreeMap<MachineTrouble, Str
     let going: usize = held.iter().map(|(_, going)| going).sum();
     let held = (!held.is_empty()).then(|| {
         let names = abridged(held.iter().map(|(name, _)| *name), 1);
-        format!("{names}: {going} would go at once")
+        format!("{names}: {going} would be removed at once")
     });
     let kinds = [
         (MachineTrouble::Sources, sources),

@@ -96,7 +96,7 @@ impl TermState {
         let nodes: BTreeSet<_> = nodes.filter_map(|node| NodeId::new(node).ok()).collect();
         for node in nodes {
             if !members.contains(&node) && self.forgotten.insert(node.clone()) {
-                tracing::info!(%node, "is no member any more, and its containers are forgotten");
+                tracing::info!(%node, "node is no longer a member; removing its containers");
                 self.engine.forget(&node);
             }
         }

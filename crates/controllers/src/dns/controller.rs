@@ -195,7 +195,7 @@ impl DnsController {
     /// One round of the publisher, and what it leads to.
     async fn publish(&mut self, state: &ServiceState) -> Outcome {
         let Some(mut lead) = self.lead.take() else {
-            return Outcome::Inert("another node leads, or none");
+            return Outcome::Inert("this node is not the leader");
         };
         let is_idle = lead.publication.records.is_empty();
         if !lead.is_confirmed && !is_idle {
@@ -224,12 +224,12 @@ impl DnsController {
             .any(|node| matches!(node.standing(), Standing::Doubtful(_)));
         self.lead = Some(lead);
         let (until, reason) = match is_in_doubt || is_unconfirmed {
-            true => (next.min(IN_DOUBT), "a node or the quorum is in doubt"),
-            false => (next, "DNS is looked at again soon"),
+            true => (next.min(IN_DOUBT), "the state of a node or the quorum is uncertain"),
+            false => (next, "the next DNS check is due soon"),
         };
         match is_told {
             Err(error) => Outcome::Failed(error),
-            Ok(()) if is_idle => Outcome::Inert("the spec publishes nothing"),
+            Ok(()) if is_idle => Outcome::Inert("the spec has no DNS records"),
             Ok(()) if until < PACE.interval => Outcome::later(until, reason),
             Ok(()) => Outcome::Done,
         }

@@ -46,7 +46,7 @@ pub async fn adopt(
     let name: String = required("name", &request.get_ref().name)?;
     fleet.expect_leader()?;
     done(dns.adopt(name.clone())).await?;
-    tracing::info!(name, author, "the fleet has adopted a name in DNS");
+    tracing::info!(name, author, "adopted a DNS name");
     Ok(Response::new(v1::AdoptDnsResponse {}))
 }
 
@@ -59,20 +59,20 @@ pub async fn release(
     note(&request).about(request.get_ref().names.join(", "));
     fleet.expect_leader()?;
     let names = done(dns.release(request.into_inner().names)).await?;
-    tracing::info!(?names, author, "the fleet has released names in DNS");
+    tracing::info!(?names, author, "released DNS names");
     Ok(Response::new(v1::ReleaseDnsResponse { names }))
 }
 
 /// What the loop that publishes did, in good time.
 async fn done<T>(work: impl Future<Output = Result<T, Undone>>) -> Result<T, Failure> {
     let late = |_| {
-        let words = "DNS takes long to answer; `hafleet dns` tells what is done";
+        let words = "timed out waiting for the DNS provider; check the result with `hafleet dns`";
         Failure::TimedOut(words.to_owned())
     };
     let done = tokio::time::timeout(PROVIDERS_TIMEOUT, work).await;
     done.map_err(late)?.map_err(|undone| match undone {
         Undone::NotLeading => has_just_begun(),
-        Undone::NothingPublished => Failure::invalid("name", "the spec publishes nothing in DNS"),
+        Undone::NothingPublished => Failure::invalid("name", "the spec has no DNS records"),
         Undone::Refused(OperateError::Provider(error)) => Failure::Internal(error.to_string()),
         Undone::Refused(error) => Failure::invalid("name", error.to_string()),
     })

@@ -77,7 +77,7 @@ fn a_broken_connection_counts_while_most_others_hold() {
 
     assert!(
         matches!(standing(&most, "a", None), service::Standing::Doubtful(_)),
-        "others hear of it"
+        "the node is still live in gossip"
     );
 
     let few = state(vec![suspect("a"), suspect("b")]);

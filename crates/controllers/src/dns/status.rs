@@ -135,7 +135,7 @@ pub(crate) fn name_conditions(round: &Round) -> BTreeMap<MachineTrouble, String>
     let told = |names: Vec<&NameStatus>| {
         let why = names.first()?.held_back.first();
         let why = why.map_or(
-            "the provider has other records than the leader wrote",
+            "the provider's records differ from those that the leader wrote",
             String::as_str,
         );
         Some(format!(
