@@ -1,4 +1,4 @@
-//! What a node's own engine found, as a message to the leader, and back.
+//! Converts the containers that a node discovers to and from the protobuf message for the leader.
 
 use std::net::IpAddr;
 
@@ -6,7 +6,7 @@ use hafleet_api::v1;
 use hafleet_api::v1::publish_found_request::Said;
 use hafleet_discovery::{Address, AddressKind, Answer, Condition, Found, LeftOut, SourceError};
 
-/// A message that is no answer of a source.
+/// An invalid field in a node's container report.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid {field} in container {id:?}")]
 pub struct BadFound {
@@ -14,7 +14,7 @@ pub struct BadFound {
     id: String,
 }
 
-/// What a node's own engine said, for the leader.
+/// Encodes the result of a node's Docker source for the leader.
 pub fn said_of(result: Result<Answer, SourceError>) -> Said {
     match result {
         Ok(answer) => Said::Found(v1::FoundServers {
@@ -51,39 +51,39 @@ fn found(found: Found) -> v1::FoundServer {
     }
 }
 
-/// What a node's own engine said, at the leader.
-pub fn answer_of(said: Said, node: &str) -> Result<Result<Answer, SourceError>, BadFound> {
-    let servers = match said {
+/// Decodes the result of the Docker source of `node`. The inner error is the failure that the node reported.
+pub fn answer_of(report: Said, node: &str) -> Result<Result<Answer, SourceError>, BadFound> {
+    let servers = match report {
         Said::Found(servers) => servers,
-        Said::Error(why) => {
+        Said::Error(reason) => {
             let what = format!("the Docker engine of {node}");
-            return Ok(Err(SourceError::Unreachable { what, why }));
+            return Ok(Err(SourceError::Unreachable { what, why: reason }));
         }
     };
-    let found: Result<_, _> = servers.servers.into_iter().map(read).collect();
+    let decoded: Result<_, _> = servers.servers.into_iter().map(read).collect();
     let left_out = servers.left_out.into_iter().map(|item| LeftOut {
         what: item.what,
         why: item.why,
     });
     Ok(Ok(Answer {
-        found: found?,
+        found: decoded?,
         left_out: left_out.collect(),
         ..Answer::default()
     }))
 }
 
 fn read(server: v1::FoundServer) -> Result<Found, BadFound> {
-    let bad = |field| BadFound {
+    let invalid = |field| BadFound {
         field,
         id: server.id.chars().take(80).collect(),
     };
-    let short = |field, number: Option<u32>| {
-        let short = number.map(u16::try_from).transpose();
-        short.map_err(|_| bad(field))
+    let to_u16 = |field, number: Option<u32>| {
+        let converted = number.map(u16::try_from).transpose();
+        converted.map_err(|_| invalid(field))
     };
     let mut addresses = Vec::new();
     for address in &server.addresses {
-        let ip: IpAddr = address.ip.parse().map_err(|_| bad("addresses"))?;
+        let ip: IpAddr = address.ip.parse().map_err(|_| invalid("addresses"))?;
         let kind = match address.network.as_str() {
             "" => AddressKind::Private,
             network => AddressKind::Network(network.to_owned()),
@@ -92,8 +92,8 @@ fn read(server: v1::FoundServer) -> Result<Found, BadFound> {
     }
     Ok(Found {
         addresses,
-        port: short("port", server.port)?,
-        weight: short("weight", server.weight)?,
+        port: to_u16("port", server.port)?,
+        weight: to_u16("weight", server.weight)?,
         zone: Some(server.zone.clone()).filter(|zone| !zone.is_empty()),
         condition: match server.set_aside {
             true => Condition::SetAside,
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_an_engine_has_reads_back_as_it_was() {
+    fn report_round_trips() {
         let answer = Answer {
             found: vec![Found {
                 id: "web".into(),
@@ -129,19 +129,19 @@ mod tests {
             }],
             ..Answer::default()
         };
-        let read = answer_of(said_of(Ok(answer.clone())), "n1").unwrap();
-        assert_eq!(read, Ok(answer));
+        let decoded = answer_of(said_of(Ok(answer.clone())), "n1").unwrap();
+        assert_eq!(decoded, Ok(answer));
         let error = answer_of(Said::Error("it is down".into()), "n1").unwrap();
-        let words = error.unwrap_err().to_string();
+        let message = error.unwrap_err().to_string();
         assert!(
-            words.contains("n1") && words.contains("it is down"),
-            "{words}"
+            message.contains("n1") && message.contains("it is down"),
+            "{message}"
         );
     }
 
     #[test]
-    fn numbers_and_addresses_that_are_none_are_refused() {
-        let with = |server| {
+    fn invalid_ports_and_addresses_are_rejected() {
+        let decode = |server| {
             let servers = vec![server];
             let left_out = Vec::new();
             answer_of(Said::Found(v1::FoundServers { servers, left_out }), "n1")
@@ -150,7 +150,7 @@ mod tests {
             port: Some(70_000),
             ..Default::default()
         };
-        assert!(with(port).unwrap_err().to_string().contains("port"));
+        assert!(decode(port).unwrap_err().to_string().contains("port"));
         let address = v1::FoundAddress {
             ip: "here".into(),
             network: String::new(),
@@ -160,7 +160,7 @@ mod tests {
             ..Default::default()
         };
         assert!(
-            with(addresses)
+            decode(addresses)
                 .unwrap_err()
                 .to_string()
                 .contains("addresses")

@@ -1,5 +1,7 @@
-//! The loop that tells the leader what this node's own Docker engine has. It runs on every node that has one, and goes on
-//! while nobody leads: whoever leads next is told at once.
+//! The control loop that reports this node's Docker containers to the leader.
+//!
+//! It runs on every node with a Docker engine, even while there is no leader, so that a new leader receives a report
+//! immediately.
 
 use std::sync::Arc;
 
@@ -15,38 +17,38 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::container_messages::said_of;
 use super::requests::{DiscoveryHandle, Request};
 
-/// The engine's events tell of changes; a leader that did not take what it was told is told again soon.
+/// Docker events wake the loop. A report that the leader did not accept is retried quickly.
 pub const PACE: Pace = Pace::every_ms(30_000).backoff_ms(200, 5_000);
 
-/// Containers of this node, on their way to the leader.
+/// Watches the local Docker engine and sends each result to the leader.
 pub struct ContainersLoop {
     node: NodeId,
     cluster: Cluster,
     handle: DiscoveryHandle,
     view: watch::Receiver<Arc<View>>,
     said: watch::Receiver<Option<Reading>>,
-    /// Whom the last was told to, and which it was.
+    /// The recipient and the sequence number of the last delivered reading.
     told: Option<(Leader, u64)>,
-    /// Ends the source when this goes.
+    /// Stops the Docker source when dropped.
     _stop: DropGuard,
 }
 
-/// A node and the term that it leads.
+/// A leader and its term.
 type Leader = (NodeId, Term);
 
 impl ContainersLoop {
-    /// Begins to watch `engine`. Needs a tokio runtime.
+    /// Starts watching `engine`. Must be called within a tokio runtime.
     pub fn new(fleet: &Fleet, handle: DiscoveryHandle, engine: DockerEngine) -> Self {
         let stop = CancellationToken::new();
-        let (answers, said) = Answers::new(stop.clone());
+        let (sender, readings) = Answers::new(stop.clone());
         let source = DockerSource::new(engine, SourceSettings::default());
-        tokio::spawn(Box::new(source).run(answers));
+        tokio::spawn(Box::new(source).run(sender));
         Self {
             node: fleet.node.clone(),
             view: fleet.cluster.view(),
             cluster: fleet.cluster.clone(),
             handle,
-            said,
+            said: readings,
             told: None,
             _stop: stop.drop_guard(),
         }
@@ -62,18 +64,18 @@ impl Reconcile for ContainersLoop {
     const NAME: &'static str = "containers";
 
     async fn changed(&mut self) {
-        let told = self.told.as_ref().map(|(leader, _)| leader);
+        let last_leader = self.told.as_ref().map(|(leader, _)| leader);
         let view = &mut self.view;
-        let other_leader = async {
+        let leader_changed = async {
             while view.changed().await.is_ok() {
-                if leader(&view.borrow_and_update()).as_ref() != told {
+                if leader(&view.borrow_and_update()).as_ref() != last_leader {
                     return;
                 }
             }
             std::future::pending::<()>().await;
         };
         tokio::select! {
-            () = other_leader => {}
+            () = leader_changed => {}
             Ok(()) = self.said.changed() => {}
             else => std::future::pending().await,
         }
@@ -81,33 +83,33 @@ impl Reconcile for ContainersLoop {
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
         let leader = leader(&self.view.borrow_and_update());
-        let said = self.said.borrow_and_update().clone();
+        let reading = self.said.borrow_and_update().clone();
         let Some(leader) = leader else {
             return Outcome::Inert("there is no leader");
         };
-        let Some(said) = said else {
+        let Some(reading) = reading else {
             return Outcome::Inert("no response from the Docker engine yet");
         };
-        let news = (leader, said.count);
-        if self.told.as_ref() == Some(&news) {
+        let delivery = (leader, reading.count);
+        if self.told.as_ref() == Some(&delivery) {
             return Outcome::Done;
         }
-        let (leader, _) = &news.0;
+        let (leader, _) = &delivery.0;
         if *leader == self.node {
-            let (node, result) = (self.node.clone(), said.result);
+            let (node, result) = (self.node.clone(), reading.result);
             self.handle.ask(Request::Publish { node, result });
         } else {
-            let told = match Peer::to(&self.cluster, leader) {
-                Ok(forward) => forward.publish(said_of(said.result)).await,
+            let result = match Peer::to(&self.cluster, leader) {
+                Ok(peer) => peer.publish(said_of(reading.result)).await,
                 Err(failure) => Err(Unanswered::Final(failure)),
             };
-            match told {
+            match result {
                 Ok(()) => {}
                 Err(Unanswered::NotSent(reason)) => return Outcome::Failed(reason),
                 Err(Unanswered::Final(failure)) => return Outcome::Failed(failure.to_string()),
             }
         }
-        self.told = Some(news);
+        self.told = Some(delivery);
         Outcome::Done
     }
 }

@@ -1,7 +1,7 @@
-//! The loop that asks the sources while this node leads, and writes what they come to.
+//! The leader task that polls the discovery sources and writes the endpoints document.
 //!
-//! Whoever leads next begins with the document as it is: until a source has answered to it, what that source had found
-//! stays. Sources are asked by the leader alone; another node has none running.
+//! Only the leader runs sources. A new leader starts from the existing document, and keeps the servers of each source
+//! until that source responds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,7 +28,7 @@ use crate::conditions::ConditionReporter;
 use crate::fitness::Fitness;
 use crate::fitness::resources::ResourceKind;
 
-/// Sources tell of themselves; the timer is for what nobody tells of. A write that failed is tried again soon.
+/// Sources wake the task, so the timer is only a fallback. A failed write is retried quickly.
 pub const PACE: Pace = Pace::every_ms(5_000).backoff_ms(500, 10_000);
 
 const CONDITIONS: &[MachineTrouble] = &[
@@ -38,7 +38,7 @@ const CONDITIONS: &[MachineTrouble] = &[
     MachineTrouble::Loopback,
 ];
 
-/// Discovery, as the leader's work.
+/// The leader task for service discovery.
 pub struct DiscoveryController {
     fleet: Fleet,
     fitness: Fitness,
@@ -48,15 +48,15 @@ pub struct DiscoveryController {
     view: watch::Receiver<Arc<View>>,
     spec: watch::Receiver<Option<Arc<Document>>>,
     endpoints: watch::Receiver<Option<Arc<Document>>>,
-    /// Some nodes may run another spec, which they name.
+    /// Watched because the overrides hold the canary spec.
     overrides: watch::Receiver<Option<Arc<Document>>>,
-    /// What of the view was last acted upon.
+    /// The membership at the start of the last iteration.
     seen: Option<Standing>,
     lead: Option<TermState>,
     troubles: ConditionReporter,
 }
 
-/// Somebody who waits for what they confirmed to be written.
+/// An approval whose caller is waiting for the endpoints to be written.
 struct Waiting {
     gone: Vec<String>,
     reply: oneshot::Sender<Result<Confirmed, Unconfirmed>>,
@@ -87,96 +87,96 @@ impl DiscoveryController {
         }
     }
 
-    /// Has an engine for this term and this spec.
+    /// Creates the engine for `term` if necessary, and configures it with the current spec.
     fn prepare(&mut self, term: Term) -> Result<(), String> {
-        if self.lead.as_ref().is_none_or(|lead| lead.term != term) {
+        if self.lead.as_ref().is_none_or(|term_state| term_state.term != term) {
             let name = self.fleet.name.as_str();
             self.lead = Some(TermState::new(name, term, Arc::clone(&self.launch)));
         }
         let document = self.spec.borrow_and_update().clone();
-        let (Some(lead), Some(document)) = (&mut self.lead, document) else {
+        let (Some(term_state), Some(document)) = (&mut self.lead, document) else {
             return Ok(());
         };
         let candidate = self.fleet.rollout();
         let candidate = candidate.as_ref().map(|(_, text)| text.as_str());
-        lead.follow(&document, candidate, &self.fleet.specs)
+        term_state.follow(&document, candidate, &self.fleet.specs)
     }
 
-    /// Does what others asked for. Returns those who wait for it to be written, and who they are.
+    /// Handles the queued requests. Returns the approvals that wait for a write, and the author of the last one.
     fn serve(&mut self) -> (Vec<Waiting>, Option<String>) {
-        let (mut waiting, mut who) = (Vec::new(), None);
-        let Some(lead) = &mut self.lead else {
-            return (waiting, who);
+        let (mut pending, mut approver) = (Vec::new(), None);
+        let Some(term_state) = &mut self.lead else {
+            return (pending, approver);
         };
         for request in self.handle.take() {
             match request {
                 Request::Publish { node, result } => {
-                    lead.publish(node, result);
+                    term_state.publish(node, result);
                 }
                 Request::Confirm {
                     backend,
                     expected,
                     author,
                     reply,
-                } => match lead.confirm(&backend, &expected) {
-                    Ok(gone) => {
-                        tracing::info!(backend, author, ?gone, "removals of servers were approved");
-                        waiting.push(Waiting { gone, reply });
-                        who = Some(author);
+                } => match term_state.confirm(&backend, &expected) {
+                    Ok(removed) => {
+                        tracing::info!(backend, author, gone = ?removed, "removals of servers were approved");
+                        pending.push(Waiting { gone: removed, reply });
+                        approver = Some(author);
                     }
-                    Err(unconfirmed) => drop(reply.send(Err(unconfirmed))),
+                    Err(error) => drop(reply.send(Err(error))),
                 },
             }
         }
-        (waiting, who)
+        (pending, approver)
     }
 
-    /// Writes the endpoints that the sources have found, after their certificates. Returns the newest revision.
+    /// Stores the certificates that the sources found, then writes the endpoints. Returns the newest revision.
     async fn follow(&mut self, author: &str) -> Result<Option<Header>, String> {
         let (writer, own_author) = (self.certificates.clone(), self.author());
-        let unstored = Mutex::new(None);
-        let (writer, own_author, unstored) = (&writer, &own_author, &unstored);
+        let certificate_error = Mutex::new(None);
+        let (writer, own_author, certificate_error) = (&writer, &own_author, &certificate_error);
         let written = writer.fleet.endpoints.rewrite(author, |newest| {
-            let judgement = self.decide(&newest.found.endpoints);
+            let decision = self.decide(&newest.found.endpoints);
             async move {
-                let (judgement, before) = (judgement?, &newest.found.endpoints);
-                let kept = keep_certificates(writer, own_author, &judgement).await;
-                let desired = match &kept {
-                    Ok(()) => judgement.endpoints,
-                    Err((lacking, _)) => without(judgement.endpoints, lacking, before),
+                let (decision, current) = (decision?, &newest.found.endpoints);
+                let stored = keep_certificates(writer, own_author, &decision).await;
+                let desired = match &stored {
+                    Ok(()) => decision.endpoints,
+                    Err((missing, _)) => without(decision.endpoints, missing, current),
                 };
-                *unstored.lock() = kept.err().map(|(_, reason)| reason);
-                (newest.problem.is_some() || !is_same(before, &desired)).then_some(desired)
+                *certificate_error.lock() = stored.err().map(|(_, reason)| reason);
+                (newest.problem.is_some() || !is_same(current, &desired)).then_some(desired)
             }
         });
         let written = written.await?;
         let newest = || Some(writer.fleet.endpoints.document()?.header().clone());
-        unstored
+        certificate_error
             .lock()
             .take()
             .map_or_else(|| Ok(written.or_else(newest)), Err)
     }
 
-    /// Decides which endpoints follow `before`, and publishes the status of the sources.
-    fn decide(&mut self, before: &Endpoints) -> Option<Judgement> {
-        let lead = self.lead.as_mut()?;
+    /// Computes the next endpoints from `current`, and publishes the status of the sources.
+    fn decide(&mut self, current: &Endpoints) -> Option<Judgement> {
+        let term_state = self.lead.as_mut()?;
         if let Some(Standing { members, agents }) = &self.seen {
-            lead.forget_strangers(before, members);
-            lead.engine.set_agents(agents.clone());
+            term_state.forget_strangers(current, members);
+            term_state.engine.set_agents(agents.clone());
         }
-        let judgement = lead.engine.decide(before).clone();
+        let decision = term_state.engine.decide(current).clone();
         self.show();
-        Some(judgement)
+        Some(decision)
     }
 
     fn show(&mut self) {
-        let status = self.lead.as_ref().map(|lead| lead.engine.status());
+        let status = self.lead.as_ref().map(|term_state| term_state.engine.status());
         let status = status.unwrap_or_default();
         self.fitness
             .set_inaccessible(ResourceKind::Source, inaccessible_sources(&status));
-        let mut found = source_conditions(&status);
-        found.extend(address_conditions(&status, &self.misplaced()));
-        self.troubles.tell(&found);
+        let mut conditions = source_conditions(&status);
+        conditions.extend(address_conditions(&status, &self.misplaced()));
+        self.troubles.tell(&conditions);
         let sources = sources_of(status);
         self.handle.show(Some(v1::ListSourcesResponse {
             leader: self.fleet.node.to_string(),
@@ -184,7 +184,7 @@ impl DiscoveryController {
         }));
     }
 
-    /// Instances of load balancers that are not where programs may have them.
+    /// Returns the ELB instances whose addresses are unknown or not allowed for registered servers.
     fn misplaced(&self) -> Vec<Misplaced> {
         let Some(spec) = self.fleet.specs.newest() else {
             return Vec::new();
@@ -206,13 +206,13 @@ impl LeaderTask for DiscoveryController {
     const NAME: &'static str = "discovery";
 
     async fn changed(&mut self) {
-        let engine = self.lead.as_ref().map(|lead| &lead.engine);
-        let told = OptionFuture::from(engine.map(Engine::changed));
-        let seen = &self.seen;
-        let stands_otherwise = |view: &Arc<View>| Some(Standing::of(view)) != *seen;
+        let engine = self.lead.as_ref().map(|term_state| &term_state.engine);
+        let engine_changed = OptionFuture::from(engine.map(Engine::changed));
+        let membership = &self.seen;
+        let membership_changed = |view: &Arc<View>| Some(Standing::of(view)) != *membership;
         tokio::select! {
-            Some(()) = told => {}
-            () = watch_for(&mut self.view, stands_otherwise) => {}
+            Some(()) = engine_changed => {}
+            () = watch_for(&mut self.view, membership_changed) => {}
             () = self.handle.asked() => {}
             Ok(()) = self.spec.changed() => {}
             Ok(()) = self.endpoints.changed() => {}
@@ -231,23 +231,23 @@ impl LeaderTask for DiscoveryController {
         if let Err(error) = self.prepare(term) {
             return Outcome::Failed(error);
         }
-        let (waiting, who) = self.serve();
+        let (pending, approver) = self.serve();
         if self.lead.as_ref().is_none_or(|lead| lead.spec.is_none()) {
             self.show();
             return Outcome::Inert("the fleet has no spec yet");
         }
-        let author = who.unwrap_or_else(|| self.author());
-        let followed = self.follow(&author).await;
-        for Waiting { gone, reply } in waiting {
-            let _ = reply.send(match &followed {
+        let author = approver.unwrap_or_else(|| self.author());
+        let result = self.follow(&author).await;
+        for Waiting { gone: removed, reply } in pending {
+            let _ = reply.send(match &result {
                 Ok(header) => Ok(Confirmed {
-                    gone,
+                    gone: removed,
                     header: header.clone(),
                 }),
                 Err(error) => Err(Unconfirmed::Unwritten(error.clone())),
             });
         }
-        match followed {
+        match result {
             Ok(_) => Outcome::Done,
             Err(error) => Outcome::Failed(error),
         }
@@ -262,11 +262,11 @@ impl LeaderTask for DiscoveryController {
     }
 }
 
-/// What of a view matters here.
+/// The part of the cluster view that affects discovery.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Standing {
     members: BTreeSet<NodeId>,
-    /// Where their agents listen.
+    /// The ports on which the members' agents listen.
     agents: AgentPorts,
 }
 
@@ -280,19 +280,20 @@ impl Standing {
     }
 }
 
-/// Gives the fleet the certificates that came with services and that it does not have. Fails with those that it
-/// still does not have, and why.
+/// Stores the new or changed certificates of discovered services in the fleet's secrets.
+///
+/// On failure, returns the names of the certificates that were not stored, and the reasons.
 async fn keep_certificates(
     writer: &CertificateWriter,
     author: &str,
-    judgement: &Judgement,
+    decision: &Judgement,
 ) -> Result<(), (BTreeSet<CertificateName>, String)> {
-    if judgement.certificates.is_empty() {
+    if decision.certificates.is_empty() {
         return Ok(());
     }
     let secrets = writer.fleet.secrets.open().unwrap_or_default();
-    let (mut lacking, mut reasons) = (BTreeSet::new(), Vec::new());
-    for (name, pem) in &judgement.certificates {
+    let (mut missing, mut reasons) = (BTreeSet::new(), Vec::new());
+    for (name, pem) in &decision.certificates {
         if secrets.get(name) == Some(pem) {
             continue;
         }
@@ -303,11 +304,11 @@ async fn keep_certificates(
         let intent = Intent::new(author.to_owned(), String::new(), false);
         if let Err(failure) = writer.write(name, &change, &intent).await {
             reasons.push(format!("certificate {name}: {failure}"));
-            lacking.insert(name.clone());
+            missing.insert(name.clone());
         }
     }
-    match lacking.is_empty() {
+    match missing.is_empty() {
         true => Ok(()),
-        false => Err((lacking, reasons.join("; "))),
+        false => Err((missing, reasons.join("; "))),
     }
 }

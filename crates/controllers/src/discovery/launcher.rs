@@ -1,4 +1,4 @@
-//! Makes sources with what the agent's file says of how to reach them.
+//! Creates discovery sources with the connection settings from the agent configuration.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -17,7 +17,7 @@ use hafleet_model::secrets::{CertificateName, Confidential};
 use hafleet_state::SecretStore;
 use parking_lot::Mutex;
 
-/// This agent's way to all sources.
+/// The factory for discovery sources, which holds the clients that they share.
 pub struct Launcher {
     ec2: Arc<dyn AskEc2>,
     etcd: Etcd,
@@ -64,10 +64,10 @@ impl Launch for Launcher {
     }
 }
 
-/// The fleet's certificates as sources ask for them.
+/// Gives sources access to the fleet's certificates.
 struct FleetCertificates {
     cache: SecretStore,
-    /// The names in the secrets of this revision.
+    /// The certificate names, cached for one revision of the secrets.
     names: Mutex<(Option<Stamp>, BTreeSet<CertificateName>)>,
 }
 
@@ -89,20 +89,20 @@ impl fmt::Debug for FleetCertificates {
 impl Certificates for FleetCertificates {
     fn read(&self, pem: &Confidential) -> Result<Confidential, String> {
         let bundle = Bundle::read([pem.expose()]).map_err(|error| error.to_string())?;
-        let timely = bundle.check_time(jiff::Timestamp::now());
-        timely.map_err(|error| error.to_string())?;
+        let validity = bundle.check_time(jiff::Timestamp::now());
+        validity.map_err(|error| error.to_string())?;
         Ok(bundle.pem().clone())
     }
 
     fn has(&self, name: &CertificateName) -> bool {
         let mut names = self.names.lock();
         let document = self.cache.document();
-        let stamp = document.as_ref().map(|document| document.stamp());
-        if names.0 != stamp {
-            let Ok(held) = self.cache.vault.read(document.as_deref()) else {
+        let revision_id = document.as_ref().map(|document| document.stamp());
+        if names.0 != revision_id {
+            let Ok(secrets) = self.cache.vault.read(document.as_deref()) else {
                 return false;
             };
-            *names = (stamp, held.iter().map(|(name, _)| name.clone()).collect());
+            *names = (revision_id, secrets.iter().map(|(name, _)| name.clone()).collect());
         }
         names.1.contains(name)
     }

@@ -1,4 +1,4 @@
-//! Requests to the loop that asks the sources.
+//! Requests from RPC handlers to the discovery controller.
 
 use std::sync::Arc;
 
@@ -9,68 +9,67 @@ use tokio::sync::oneshot;
 
 use crate::task_handle::TaskHandle;
 
-/// Of the loop that asks the sources.
+/// The request queue and status of the discovery controller.
 pub type DiscoveryHandle = Arc<TaskHandle<Request, v1::ListSourcesResponse>>;
 
-/// Something for the loop to do at its next round.
+/// A request that the controller handles in its next iteration.
 #[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum Request {
-    /// A node says what its own engine has.
+    /// Reports the containers of a node's Docker engine.
     Publish {
         node: NodeId,
-        /// What it has, or why that is not known.
+        /// The containers, or the error from listing them.
         result: Result<Answer, SourceError>,
     },
-    /// A person lets through what is held back of a backend.
+    /// Approves the held removals of a backend.
     Confirm {
         backend: String,
-        /// The servers that would go, as the person saw them; empty for whichever would.
+        /// The removals that the user saw. If empty, any held removals are approved.
         expected: Vec<String>,
         author: String,
         reply: oneshot::Sender<Result<Confirmed, Unconfirmed>>,
     },
 }
 
-/// What became of a confirmation.
+/// The result of approving held removals.
 #[derive(Debug, Clone, Default)]
 pub struct Confirmed {
-    /// The servers that went.
     pub(crate) gone: Vec<String>,
-    /// The newest endpoints after it.
+    /// The header of the newest endpoints document after the approval.
     pub(crate) header: Option<Header>,
 }
 
-/// Why nothing was confirmed.
+/// An error from approving held removals.
 #[derive(Debug, Clone)]
 #[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum Unconfirmed {
-    /// This node does not lead, or no longer.
+    /// This node is not the leader, or lost leadership.
     NotLeading,
-    /// No source is a source of that backend.
+    /// The backend has no discovery sources.
     UnknownBackend {
-        /// Those that have sources.
+        /// The backends that do have sources.
         known: Vec<String>,
     },
-    /// Others would go than the person saw.
+    /// The held removals differ from those that the user saw.
     Changed { going: usize },
-    /// It could not be written.
+    /// Writing the endpoints failed.
     Unwritten(String),
 }
 
 impl TaskHandle<Request, v1::ListSourcesResponse> {
-    /// Has what is held back of `backend` let through, and waits until it is written.
+    /// Approves the held removals of `backend`, and waits until the endpoints are written.
     pub(crate) async fn confirm(
         &self,
         backend: String,
         expected: Vec<String>,
         author: String,
     ) -> Result<Confirmed, Unconfirmed> {
-        let confirmed = self.answer(|reply| Request::Confirm {
+        let response = self.answer(|reply| Request::Confirm {
             backend,
             expected,
             author,
             reply,
         });
-        confirmed.await.unwrap_or(Err(Unconfirmed::NotLeading))
+        response.await.unwrap_or(Err(Unconfirmed::NotLeading))
     }
 }

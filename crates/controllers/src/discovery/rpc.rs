@@ -1,4 +1,4 @@
-//! Where servers come from: what callers are told of it, and what they let through; all of it is the leader's.
+//! RPC handlers for service discovery. All of them run on the leader.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use super::container_messages::answer_of;
 use super::requests::{Confirmed, DiscoveryHandle, Request as Asked, Unconfirmed};
 use crate::task_handle::has_just_begun;
 
-/// How long a confirmation may take to be written.
+/// How long to wait for an approval to be written.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Handles `ListSources`.
@@ -29,7 +29,7 @@ pub async fn list(
     }))
 }
 
-/// Lets through what is held back of a backend's servers.
+/// Handles `ConfirmEndpoints`: approves the held removals of a backend.
 pub async fn confirm(
     fleet: &Fleet,
     discovery: &DiscoveryHandle,
@@ -42,39 +42,39 @@ pub async fn confirm(
     let expected = request.into_inner().expected;
     let confirm = discovery.confirm(backend.clone(), expected, author);
     let confirmed = tokio::time::timeout(CONFIRM_TIMEOUT, confirm).await;
-    let late = |_| {
-        let words = "timed out writing the endpoints; check the result with `hafleet source list`";
-        Failure::TimedOut(words.to_owned())
+    let timed_out = |_| {
+        let message = "timed out writing the endpoints; check the result with `hafleet source list`";
+        Failure::TimedOut(message.to_owned())
     };
-    let confirmed = confirmed.map_err(late)?.map_err(|error| match error {
+    let confirmed = confirmed.map_err(timed_out)?.map_err(|error| match error {
         Unconfirmed::NotLeading => has_just_begun(),
         Unconfirmed::UnknownBackend { known } => unknown(&backend, &known),
-        Unconfirmed::Changed { going } => Failure::invalid("expected", format!(
-                "the held removals have changed: {going} servers of {backend} would now be removed; \
+        Unconfirmed::Changed { going: removals } => Failure::invalid("expected", format!(
+                "the held removals have changed: {removals} servers of {backend} would now be removed; \
                  check `hafleet source list` again"
             )),
         Unconfirmed::Unwritten(reason) => Failure::Internal(reason),
     });
-    let Confirmed { gone, header } = confirmed?;
+    let Confirmed { gone: removed, header } = confirmed?;
     Ok(Response::new(v1::ConfirmEndpointsResponse {
-        gone,
+        gone: removed,
         endpoints: header.map(Into::into),
     }))
 }
 
-/// Takes what the Docker engine of the node that calls has.
+/// Handles `PublishFound`: accepts the containers of the calling node.
 pub async fn publish(
     fleet: &Fleet,
     discovery: &DiscoveryHandle,
     request: Request<v1::PublishFoundRequest>,
 ) -> Answer<v1::PublishFoundResponse> {
     let node = calling_node(&request)?;
-    let said = request
+    let report = request
         .into_inner()
         .said
         .ok_or(Failure::invalid("said", "it is missing"))?;
     fleet.expect_leader()?;
-    let result = answer_of(said, node.as_str())
+    let result = answer_of(report, node.as_str())
         .map_err(|error| Failure::invalid("found", error.to_string()))?;
     discovery.ask(Asked::Publish { node, result });
     Ok(Response::new(v1::PublishFoundResponse {}))

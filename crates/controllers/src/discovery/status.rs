@@ -1,4 +1,4 @@
-//! How the engine and the sources stand, as messages of the wire.
+//! Converts the status of the discovery engine to API messages and node conditions.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::container_messages::left_out;
 
-/// What `hafleet sources` shows.
+/// Builds the response that `hafleet source list` displays.
 pub(super) fn sources_of(status: Status) -> v1::ListSourcesResponse {
     let clock = Clock::now();
     let backends = status.backends.into_iter();
@@ -29,7 +29,7 @@ pub(super) fn sources_of(status: Status) -> v1::ListSourcesResponse {
     }
 }
 
-/// Turns moments of this process into the time of day.
+/// Converts monotonic instants to wall-clock timestamps.
 struct Clock {
     now: Instant,
     now_ms: i64,
@@ -43,11 +43,11 @@ impl Clock {
         }
     }
 
-    fn at(&self, moment: Instant) -> pbjson_types::Timestamp {
-        let ago = self.now.saturating_duration_since(moment).as_millis();
+    fn at(&self, instant: Instant) -> pbjson_types::Timestamp {
+        let age_ms = self.now.saturating_duration_since(instant).as_millis();
         timestamp(
             self.now_ms
-                .saturating_sub(i64::try_from(ago).unwrap_or(i64::MAX)),
+                .saturating_sub(i64::try_from(age_ms).unwrap_or(i64::MAX)),
         )
     }
 
@@ -83,8 +83,8 @@ fn backend(status: BackendStatus) -> v1::BackendStatus {
     let (waiting, held) = match status.state {
         BackendState::Followed => (String::new(), None),
         BackendState::Waiting(sources) => {
-            let words = format!("no response yet from {}", sources.join(", "));
-            (words, None)
+            let message = format!("no response yet from {}", sources.join(", "));
+            (message, None)
         }
         BackendState::Held(held) => (String::new(), Some(held_back(held))),
     };
@@ -114,7 +114,7 @@ fn count(number: usize) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
 
-/// What of the sources somebody should know.
+/// Returns the conditions for failing sources and held removals.
 pub(crate) fn source_conditions(status: &Status) -> BTreeMap<MachineTrouble, String> {
     let failing = || {
         let sources = status.sources.iter();
@@ -133,10 +133,10 @@ pub(crate) fn source_conditions(status: &Status) -> BTreeMap<MachineTrouble, Str
             BackendState::Followed | BackendState::Waiting(_) => None,
         });
     let held: Vec<_> = held.collect();
-    let going: usize = held.iter().map(|(_, going)| going).sum();
+    let removals: usize = held.iter().map(|(_, removals)| removals).sum();
     let held = (!held.is_empty()).then(|| {
         let names = abridged(held.iter().map(|(name, _)| *name), 1);
-        format!("{names}: {going} would be removed at once")
+        format!("{names}: {removals} would be removed at once")
     });
     let kinds = [
         (MachineTrouble::Sources, sources),
@@ -144,39 +144,39 @@ pub(crate) fn source_conditions(status: &Status) -> BTreeMap<MachineTrouble, Str
     ];
     let kinds = kinds.into_iter();
     kinds
-        .filter_map(|(kind, words)| Some((kind, words?)))
+        .filter_map(|(kind, message)| Some((kind, message?)))
         .collect()
 }
 
-/// What of the places of servers somebody should know: of those that sources have, and of instances of load balancers.
+/// Returns the conditions for discovered servers and ELB instances whose addresses are rejected or on loopback.
 pub(crate) fn address_conditions(
     status: &Status,
     misplaced: &[Misplaced],
 ) -> BTreeMap<MachineTrouble, String> {
-    let mut found = BTreeMap::<_, Vec<_>>::new();
-    let of_sources = [
+    let mut by_kind = BTreeMap::<_, Vec<_>>::new();
+    let discovered = [
         (MachineTrouble::Refused, &status.refused),
         (MachineTrouble::Loopback, &status.on_loopback),
     ];
-    for (kind, servers) in of_sources {
-        let words = servers
+    for (kind, servers) in discovered {
+        let entries = servers
             .iter()
             .map(|server| (server.what.clone(), server.why.clone()));
-        found.entry(kind).or_default().extend(words);
+        by_kind.entry(kind).or_default().extend(entries);
     }
     for instance in misplaced {
         let kind = match instance.fault {
             PlaceFault::Loopback(_) => MachineTrouble::Loopback,
             PlaceFault::Closed(_) | PlaceFault::Unknown => MachineTrouble::Refused,
         };
-        let what = format!("{} of {}", instance.instance, instance.balancer);
-        let words = (what, instance.fault.to_string());
-        found.entry(kind).or_default().push(words);
+        let name = format!("{} of {}", instance.instance, instance.balancer);
+        let entry = (name, instance.fault.to_string());
+        by_kind.entry(kind).or_default().push(entry);
     }
-    let told = found.into_iter().filter_map(|(kind, servers)| {
-        let (_, why) = servers.first()?;
-        let names = abridged(servers.iter().map(|(what, _)| what.as_str()), 1);
-        Some((kind, format!("{names}: {why}")))
+    let conditions = by_kind.into_iter().filter_map(|(kind, servers)| {
+        let (_, reason) = servers.first()?;
+        let names = abridged(servers.iter().map(|(name, _)| name.as_str()), 1);
+        Some((kind, format!("{names}: {reason}")))
     });
-    told.collect()
+    conditions.collect()
 }

@@ -1,4 +1,4 @@
-//! The leader's discovery engine, and the spec that it follows.
+//! The discovery state that lasts for one leadership term.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,18 +11,18 @@ use hafleet_state::SpecCache;
 use super::requests::Unconfirmed;
 use crate::fitness::rule::Inability;
 
-/// The kind of sources that need the machine's own credentials.
+/// The kind of source that depends on the node's own credentials.
 const EC2: &str = "ec2";
 
-/// What there is only while this node leads.
+/// The discovery engine and the specs that it is configured with. Dropped when the node steps down.
 pub(super) struct TermState {
     pub(super) term: Term,
     pub(super) engine: Engine,
-    /// The spec that the engine has.
+    /// The revision of the spec that the engine is configured with.
     pub(super) spec: Option<Stamp>,
-    /// The one that some nodes run in its place, whose sources it asks too.
+    /// The digest of the canary spec, whose sources the engine also polls.
     candidate: Option<Digest>,
-    /// Nodes whose containers were forgotten.
+    /// The former members whose containers have been removed from the engine.
     forgotten: BTreeSet<NodeId>,
 }
 
@@ -37,7 +37,7 @@ impl TermState {
         }
     }
 
-    /// Asks what the spec `document` wants asked, and the `candidate` that some nodes run in its place.
+    /// Configures the engine with the sources of the spec in `document` and of the canary spec `candidate`.
     pub(super) fn follow(
         &mut self,
         document: &Document,
@@ -57,13 +57,14 @@ impl TermState {
         Ok(())
     }
 
-    /// Takes what the engine of `node` has.
+    /// Passes the containers reported by `node` to the engine.
     pub(super) fn publish(&mut self, node: NodeId, result: Result<Answer, SourceError>) {
         self.forgotten.remove(&node);
         self.engine.publish(node, result);
     }
 
-    /// Lets through what is held back of `backend`, if that is what is `expected`; the servers that go.
+    /// Approves the held removals of `backend` and returns the removed servers. Unless `expected` is empty, it must
+    /// match those servers.
     pub(super) fn confirm(
         &mut self,
         backend: &str,
@@ -77,19 +78,20 @@ impl TermState {
                 known: known.collect(),
             });
         };
-        let going: Vec<_> = match &state.state {
+        let removals: Vec<_> = match &state.state {
             BackendState::Held(held) => held.going.iter().cloned().collect(),
             BackendState::Followed | BackendState::Waiting(_) => Vec::new(),
         };
-        let set = |servers: &[String]| servers.iter().cloned().collect::<BTreeSet<_>>();
-        if !expected.is_empty() && set(expected) != set(&going) {
-            return Err(Unconfirmed::Changed { going: going.len() });
+        let to_set = |servers: &[String]| servers.iter().cloned().collect::<BTreeSet<_>>();
+        if !expected.is_empty() && to_set(expected) != to_set(&removals) {
+            return Err(Unconfirmed::Changed { going: removals.len() });
         }
         self.engine.confirm(backend);
-        Ok(going)
+        Ok(removals)
     }
 
-    /// Forgets the containers of nodes that are members no more. Those of a node that is merely gone for now stay.
+    /// Removes the containers of nodes that are no longer members. The containers of a member that is only down are
+    /// kept.
     pub(super) fn forget_strangers(&mut self, endpoints: &Endpoints, members: &BTreeSet<NodeId>) {
         let servers = endpoints.backends.values().flatten();
         let nodes = servers.filter_map(|server| server.source.strip_prefix("docker "));
@@ -113,13 +115,14 @@ pub(super) fn inaccessible_sources(status: &Status) -> BTreeMap<String, Inabilit
     inaccessible.collect()
 }
 
-/// Has `spec` ask the sources of those backends of `candidate` that have none in it. Nodes that run `spec` leave their servers out.
+/// Adds the sources of `candidate` to `spec`, for backends that have no sources in `spec`. Nodes that run `spec` ignore
+/// the resulting servers.
 fn add_sources(spec: &mut Spec, candidate: &Spec) {
     let sourced = candidate.backends.iter();
     for backend in sourced.filter(|backend| !backend.sources.is_empty()) {
-        let mut own = spec.backends.iter_mut();
-        match own.find(|own| own.name == backend.name) {
-            Some(own) if own.sources.is_empty() => *own = backend.clone(),
+        let mut backends = spec.backends.iter_mut();
+        match backends.find(|existing| existing.name == backend.name) {
+            Some(existing) if existing.sources.is_empty() => *existing = backend.clone(),
             Some(_) => {}
             None => spec.backends.push(backend.clone()),
         }
@@ -133,10 +136,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sources_are_asked_for_backends_that_had_none() {
+    fn candidate_adds_sources_only_to_backends_without_any() {
         let read = |text: &str| spec::load(text).unwrap().spec;
         let source = |path: &str| format!("sources: [{{file: {{path: {path}}}}}]");
-        let mut fleets = read(&format!(
+        let mut current = read(&format!(
             "version: 1\nbackends: [{{name: own}}, {{name: found, {}}}]",
             source("/a")
         ));
@@ -144,11 +147,11 @@ mod tests {
             "version: 1\nbackends: [{{name: own, {0}}}, {{name: found, {0}}}, {{name: new, {0}}}, {{name: plain}}]",
             source("/b")
         ));
-        let kept = fleets.backends[1].clone();
-        add_sources(&mut fleets, &candidate);
-        let names = fleets.backends.iter().map(|backend| backend.name.as_str());
+        let original = current.backends[1].clone();
+        add_sources(&mut current, &candidate);
+        let names = current.backends.iter().map(|backend| backend.name.as_str());
         assert_eq!(names.collect::<Vec<_>>(), ["own", "found", "new"]);
-        assert_eq!(fleets.backends[0], candidate.backends[0]);
-        assert_eq!(fleets.backends[1], kept);
+        assert_eq!(current.backends[0], candidate.backends[0]);
+        assert_eq!(current.backends[1], original);
     }
 }

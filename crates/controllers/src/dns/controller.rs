@@ -1,7 +1,7 @@
-//! The loop that keeps names in DNS equal to the nodes in service, while this node leads.
+//! The leader task that keeps DNS records in sync with the nodes in service.
 //!
-//! Each round asks the HAProxies of silent agents itself, since no node leaves DNS by gossip alone, and has the publisher compare
-//! and write. At rest that asks nobody.
+//! Each iteration probes HAProxy on nodes whose agent is unreachable, rather than relying on gossip alone, and then
+//! runs the publisher, which compares and writes the records. In a steady state no probes are sent.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,17 +30,17 @@ use crate::fitness::Fitness;
 use crate::fitness::resources::ResourceKind;
 use crate::fitness::rule::Inability;
 
-/// Changes of the fleet are seen as they come; the timer is for listeners that fall silent.
+/// Changes in the fleet wake the task. The timer detects listeners that stop responding.
 pub const PACE: Pace = Pace::every_ms(2_000).backoff_ms(1_000, 10_000);
 
-/// How soon a node in doubt is looked at again.
+/// The delay before the next iteration while the state of a node or the quorum is uncertain.
 const IN_DOUBT: Duration = Duration::from_millis(500);
-/// How long the leader waits for a quorum to respond before it removes a silent node.
+/// How long the leader waits for a quorum to respond before it removes an unreachable node.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 
 const CONDITIONS: &[MachineTrouble] = &[MachineTrouble::Unpublished, MachineTrouble::Names];
 
-/// Publication, as the leader's work.
+/// The leader task that publishes DNS records.
 pub struct DnsController {
     fleet: Fleet,
     fitness: Fitness,
@@ -52,7 +52,7 @@ pub struct DnsController {
     view: watch::Receiver<Arc<View>>,
     spec: watch::Receiver<Option<Arc<Document>>>,
     overridden: watch::Receiver<Option<Arc<Document>>>,
-    /// What of the fleet was last acted upon.
+    /// The service state at the start of the last iteration.
     seen: ServiceState,
     lead: Option<TermState>,
     troubles: ConditionReporter,
@@ -60,22 +60,22 @@ pub struct DnsController {
     leases_held: watch::Sender<Option<Term>>,
 }
 
-/// What there is only while this node leads.
+/// The state that lasts for one leadership term.
 struct TermState {
     term: Term,
     /// Whether a quorum has confirmed the term. Evidence of a newer leader always results in a new term.
     is_confirmed: bool,
     publisher: Publisher,
-    /// The spec that the rest is of; none before there was one.
+    /// The revision of the spec from which `publication` and `listeners` are derived, or `None` before the first spec.
     spec: Option<Stamp>,
     publication: Publication,
     listeners: Listeners,
-    /// The highest term of others that the cluster was told of.
+    /// The highest rival term that has been reported to the cluster.
     told: Option<Term>,
 }
 
 impl DnsController {
-    /// The budget is the one that the providers of the zones spend.
+    /// Creates the controller. `budget` must be the request budget that the providers in `zones` use.
     pub fn new(
         renderer: Renderer,
         handle: DnsHandle,
@@ -110,9 +110,9 @@ impl DnsController {
         self.leases_held.subscribe()
     }
 
-    /// Has a publisher for this term, and what this spec wants of it.
+    /// Creates the publisher for `term` if necessary, and loads the DNS settings of the current spec.
     fn prepare(&mut self, term: Term) -> Result<(), String> {
-        if self.lead.as_ref().is_none_or(|lead| lead.term != term) {
+        if self.lead.as_ref().is_none_or(|term_state| term_state.term != term) {
             self.lead = Some(TermState {
                 term,
                 is_confirmed: false,
@@ -124,8 +124,8 @@ impl DnsController {
             });
         }
         let document = self.spec.borrow_and_update().clone();
-        let known = self.lead.as_ref().and_then(|lead| lead.spec);
-        let document = document.filter(|document| known != Some(document.stamp()));
+        let loaded_revision = self.lead.as_ref().and_then(|term_state| term_state.spec);
+        let document = document.filter(|document| loaded_revision != Some(document.stamp()));
         let Some(document) = document else {
             return Ok(());
         };
@@ -134,38 +134,38 @@ impl DnsController {
         let mut publication = loaded.spec.dns.clone();
         for record in &mut publication.records {
             if record.addresses.contains(&NodeAddress::Moving) {
-                let moving = loaded.spec.virtual_routers();
-                record.moving = moving.map(|(address, _)| address).collect();
+                let routers = loaded.spec.virtual_routers();
+                record.moving = routers.map(|(address, _)| address).collect();
             }
         }
         let listeners = match publication.records.is_empty() {
             true => Listeners::default(),
             false => Listeners::under(&self.renderer, &document)?,
         };
-        if let Some(lead) = &mut self.lead {
-            lead.spec = Some(document.stamp());
-            lead.publication = publication;
-            lead.listeners = listeners;
+        if let Some(term_state) = &mut self.lead {
+            term_state.spec = Some(document.stamp());
+            term_state.publication = publication;
+            term_state.listeners = listeners;
         }
         Ok(())
     }
 
-    /// Probes the nodes whose agents are silent.
+    /// Probes the nodes whose agents are unreachable.
     ///
-    /// An isolated leader detects the loss of its peers one at a time, and would blame the first for the partition. While the view
-    /// still shows a quorum, a failed probe therefore counts only if that quorum responds.
+    /// An isolated leader detects the loss of its peers one at a time, and would blame the first for the partition.
+    /// While the view still shows a quorum, a failed probe therefore counts only if that quorum responds.
     async fn evidence(
         &self,
-        lead: &TermState,
+        term_state: &TermState,
         state: &ServiceState,
     ) -> BTreeMap<NodeId, NodeEvidence> {
         let is_view_stale = async {
-            let confirmation = timeout(QUORUM_TIMEOUT, self.fleet.cluster.confirm_term(lead.term));
-            let is_needed = !lead.publication.records.is_empty() && state.has_silent_node();
+            let confirmation = timeout(QUORUM_TIMEOUT, self.fleet.cluster.confirm_term(term_state.term));
+            let is_needed = !term_state.publication.records.is_empty() && state.has_silent_node();
             is_needed && state.has_majority && confirmation.await != Ok(true)
         };
         let (mut nodes, is_view_stale) =
-            tokio::join!(lead.listeners.evidence(&state.nodes), is_view_stale);
+            tokio::join!(term_state.listeners.evidence(&state.nodes), is_view_stale);
         if is_view_stale {
             for node in nodes.values_mut().filter(|node| !node.is_live) {
                 node.probe = Some(Probe::Unclear);
@@ -174,68 +174,69 @@ impl DnsController {
         nodes
     }
 
-    /// All that the publisher has to know, as of now.
-    async fn scene(&self, lead: &TermState, state: &ServiceState) -> PublicationInput {
-        let nodes = self.evidence(lead, state).await;
+    /// Collects the publisher's input for this iteration.
+    async fn scene(&self, term_state: &TermState, state: &ServiceState) -> PublicationInput {
+        let nodes = self.evidence(term_state, state).await;
         PublicationInput {
             claimant: Claimant {
                 fleet: self.fleet.name.clone(),
                 authorities: self.credentials.authority_marks(),
                 node: self.fleet.node.clone(),
-                term: lead.term,
+                term: term_state.term,
                 has_majority: state.has_majority
-                    && (lead.is_confirmed || lead.publication.records.is_empty()),
+                    && (term_state.is_confirmed || term_state.publication.records.is_empty()),
             },
             nodes,
-            publication: lead.publication.clone(),
-            tls_ports: lead.listeners.tls.clone(),
+            publication: term_state.publication.clone(),
+            tls_ports: term_state.listeners.tls.clone(),
         }
     }
 
-    /// One round of the publisher, and what it leads to.
+    /// Runs one round of the publisher, serves the queued requests, and updates the status.
     async fn publish(&mut self, state: &ServiceState) -> Outcome {
-        let Some(mut lead) = self.lead.take() else {
+        let Some(mut term_state) = self.lead.take() else {
             return Outcome::Inert("this node is not the leader");
         };
-        let is_idle = lead.publication.records.is_empty();
-        if !lead.is_confirmed && !is_idle {
-            lead.is_confirmed = self.fleet.cluster.confirm_term(lead.term).await;
+        let is_idle = term_state.publication.records.is_empty();
+        if !term_state.is_confirmed && !is_idle {
+            term_state.is_confirmed = self.fleet.cluster.confirm_term(term_state.term).await;
         }
-        let scene = self.scene(&lead, state).await;
-        let is_unconfirmed = state.has_majority && !scene.claimant.has_majority;
+        let input = self.scene(&term_state, state).await;
+        let is_unconfirmed = state.has_majority && !input.claimant.has_majority;
         let mut plans = Vec::new();
         for request in self.handle.take() {
-            serve(&mut lead.publisher, &scene, request, &mut plans).await;
+            serve(&mut term_state.publisher, &input, request, &mut plans).await;
         }
-        let round = lead.publisher.round(&scene).await;
+        let round = term_state.publisher.round(&input).await;
         let (rival, next) = (round.rival.clone(), round.next);
-        let held = holds_all_leases(&round, &scene.claimant).then_some(lead.term);
+        let held = holds_all_leases(&round, &input.claimant).then_some(term_state.term);
         self.leases_held.send_replace(held);
         self.fitness
             .set_inaccessible(ResourceKind::Zone, inaccessible_zones(&round));
         self.troubles.tell(&name_conditions(&round));
         self.handle
-            .show(Some(list_of(&scene.claimant, &scene.nodes, round)));
-        let is_told = self.tell(&mut lead, rival).await;
-        self.serve_plans(&mut lead.publisher, &scene, plans).await;
-        let is_in_doubt = scene
+            .show(Some(list_of(&input.claimant, &input.nodes, round)));
+        let report_result = self.tell(&mut term_state, rival).await;
+        self.serve_plans(&mut term_state.publisher, &input, plans).await;
+        let is_uncertain = input
             .nodes
             .values()
             .any(|node| matches!(node.standing(), Standing::Doubtful(_)));
-        self.lead = Some(lead);
-        let (until, reason) = match is_in_doubt || is_unconfirmed {
+        self.lead = Some(term_state);
+        let (delay, reason) = match is_uncertain || is_unconfirmed {
             true => (next.min(IN_DOUBT), "the state of a node or the quorum is uncertain"),
             false => (next, "the next DNS check is due soon"),
         };
-        match is_told {
+        match report_result {
             Err(error) => Outcome::Failed(error),
             Ok(()) if is_idle => Outcome::Inert("the spec has no DNS records"),
-            Ok(()) if until < PACE.interval => Outcome::later(until, reason),
+            Ok(()) if delay < PACE.interval => Outcome::later(delay, reason),
             Ok(()) => Outcome::Done,
         }
     }
 
-    /// Responds to all waiting `dns plan` calls with one read. If the fleet changes meanwhile, the write goes first.
+    /// Responds to all waiting `dns plan` calls with one read. If the fleet changes meanwhile, the calls are queued
+    /// again so that the write happens first.
     async fn serve_plans(
         &mut self,
         publisher: &mut Publisher,
@@ -261,8 +262,8 @@ impl DnsController {
     /// Resolves when the nodes, the spec or the overrides change.
     async fn input_changed(&mut self) {
         let drained = drained(&self.fleet.overrides);
-        let seen = &self.seen;
-        let differs = |view: &Arc<View>| ServiceState::of(view, &drained) != *seen;
+        let previous = &self.seen;
+        let differs = |view: &Arc<View>| ServiceState::of(view, &drained) != *previous;
         tokio::select! {
             () = watch_for(&mut self.view, differs) => {}
             Ok(()) = self.spec.changed() => {}
@@ -270,28 +271,28 @@ impl DnsController {
         }
     }
 
-    /// Tells the cluster, once each, of terms by which others stop this leader: it claims anew above them, or sees who
-    /// leads.
-    async fn tell(&self, lead: &mut TermState, rival: Option<Rival>) -> Result<(), String> {
+    /// Reports the term of a rival leader to the cluster, once per term. This node then either claims a higher term or
+    /// follows the other leader.
+    async fn tell(&self, term_state: &mut TermState, rival: Option<Rival>) -> Result<(), String> {
         let Some(rival) = rival else {
             return Ok(());
         };
-        // Of two leaders in one term both have to claim above it, and only one can be lowest.
-        let term = match rival.term > lead.term {
+        // If two leaders share a term, each must claim a higher one, and the lowest node ID then wins.
+        let term = match rival.term > term_state.term {
             true => rival.term,
             false => rival.term.next(),
         };
-        if lead.told.is_some_and(|told| told >= term) {
+        if term_state.told.is_some_and(|reported| reported >= term) {
             return Ok(());
         }
         let Rival {
-            term: found,
+            term: rival_term,
             leader,
         } = rival;
-        tracing::warn!(term = %found, %leader, own = %lead.term, "another leader has written to DNS");
-        let noted = self.fleet.cluster.note_term(term).await;
-        noted.map_err(|error| hafleet_model::with_causes(&error))?;
-        lead.told = Some(term);
+        tracing::warn!(term = %rival_term, %leader, own = %term_state.term, "another leader has written to DNS");
+        let result = self.fleet.cluster.note_term(term).await;
+        result.map_err(|error| hafleet_model::with_causes(&error))?;
+        term_state.told = Some(term);
         Ok(())
     }
 }
@@ -319,26 +320,26 @@ fn inaccessible_zones(round: &Round) -> BTreeMap<String, Inability> {
 /// Executes an operator's request, except that a request for a plan is queued in `plans`.
 async fn serve(
     publisher: &mut Publisher,
-    scene: &PublicationInput,
+    input: &PublicationInput,
     request: Request,
     plans: &mut Vec<Reply<Vec<NamePlan>>>,
 ) {
     // A send fails only if the caller has stopped waiting.
     match request {
-        _ if scene.publication.records.is_empty() => refuse(request),
+        _ if input.publication.records.is_empty() => refuse(request),
         Request::Plan(reply) => plans.push(reply),
         Request::Adopt(name, reply) => {
-            let adopted = publisher.adopt(scene, &name).await;
+            let adopted = publisher.adopt(input, &name).await;
             drop(reply.send(adopted.map_err(Undone::Refused)));
         }
         Request::Release(names, reply) => {
-            let released = publisher.release(scene, &names).await;
+            let released = publisher.release(input, &names).await;
             drop(reply.send(released.map_err(Undone::Refused)));
         }
     }
 }
 
-/// Says that the spec publishes nothing.
+/// Responds to a request when the spec has no DNS records.
 fn refuse(request: Request) {
     match request {
         Request::Plan(reply) => drop(reply.send(Ok(Vec::new()))),

@@ -1,5 +1,5 @@
-//! The leader's own question to a HAProxy whose agent is silent, without which no such node leaves DNS. It asks as Route53's
-//! health checks do.
+//! Probes HAProxy on a node whose agent is unreachable, before the leader removes the node from DNS. The probe behaves
+//! like a Route53 health check.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -11,14 +11,14 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// The longest status line that is waited for, in bytes.
+/// The maximum length of the HTTP status line, in bytes.
 const STATUS_LINE: usize = 256;
 
-/// Asks once whether HAProxy answers at `address`, with `page` if one is given, and waits no longer than `limit` for all of it.
-/// May be dropped at any point.
+/// Probes `address` once: with an HTTP request for `page` if given, otherwise with a TCP connect. `limit` bounds the
+/// whole probe. Cancel-safe.
 pub(super) async fn probe(address: SocketAddr, page: Option<&Page>, limit: Duration) -> Probe {
-    let answered = timeout(limit, asked(address, page)).await;
-    match answered {
+    let result = timeout(limit, asked(address, page)).await;
+    match result {
         Ok(Some(())) => Probe::Answers,
         Ok(None) | Err(_) => Probe::Fails,
     }
@@ -38,7 +38,7 @@ async fn asked(address: SocketAddr, page: Option<&Page>) -> Option<()> {
     }
 }
 
-/// Whether the page is answered well.
+/// Requests `page`, and returns `Some` if the status is 2xx or 3xx.
 async fn answered(stream: impl AsyncRead + AsyncWrite + Unpin, page: &Page) -> Option<()> {
     let has_status = |response: &[u8]| response.contains(&b'\n') || response.len() >= STATUS_LINE;
     let line = hafleet_kit::http::get(
@@ -63,15 +63,15 @@ mod tests {
 
     const LIMIT: Duration = Duration::from_secs(5);
 
-    /// A listener that answers each connection with `answer`, and holds on to it.
-    async fn listener(answer: &'static str) -> SocketAddr {
+    /// Starts a listener that writes `response` to each connection and keeps it open.
+    async fn listener(response: &'static str) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         tokio::spawn(async move {
-            let mut held = Vec::new();
+            let mut connections = Vec::new();
             while let Ok((mut stream, _)) = listener.accept().await {
-                let _ = stream.write_all(answer.as_bytes()).await;
-                held.push(stream);
+                let _ = stream.write_all(response.as_bytes()).await;
+                connections.push(stream);
             }
         });
         address
@@ -86,29 +86,29 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_is_enough_without_a_path() {
+    async fn tcp_connect_suffices_without_a_path() {
         let address = listener("").await;
         assert_eq!(probe(address, None, LIMIT).await, Probe::Answers);
         let short = Duration::from_millis(50);
-        let silence = probe(address, Some(&page("/")), short).await;
-        assert_eq!(silence, Probe::Fails);
+        let no_response = probe(address, Some(&page("/")), short).await;
+        assert_eq!(no_response, Probe::Fails);
         let free = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let gone = free.local_addr().unwrap();
+        let closed = free.local_addr().unwrap();
         drop(free);
-        assert_eq!(probe(gone, None, LIMIT).await, Probe::Fails);
+        assert_eq!(probe(closed, None, LIMIT).await, Probe::Fails);
     }
 
     #[tokio::test]
-    async fn a_path_has_to_be_answered_well() {
-        for (answer, expected) in [
+    async fn http_probe_requires_2xx_or_3xx() {
+        for (response, expected) in [
             ("HTTP/1.1 200 OK\r\n\r\n", Probe::Answers),
             ("HTTP/1.0 301 Moved\r\n\r\n", Probe::Answers),
             ("HTTP/1.1 503 Service Unavailable\r\n\r\n", Probe::Fails),
             ("SSH-2.0-OpenSSH_9.6\r\n", Probe::Fails),
         ] {
-            let address = listener(answer).await;
-            let found = probe(address, Some(&page("/up")), LIMIT).await;
-            assert_eq!(found, expected, "{answer}");
+            let address = listener(response).await;
+            let result = probe(address, Some(&page("/up")), LIMIT).await;
+            assert_eq!(result, expected, "{response}");
         }
     }
 }

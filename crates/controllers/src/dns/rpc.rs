@@ -1,4 +1,4 @@
-//! Names in DNS: what callers are told of them and may do to them; all of it is the leader's.
+//! RPC handlers for DNS records. All of them run on the leader.
 #![expect(missing_docs, reason = "admin.proto documents the RPCs")]
 
 use std::time::Duration;
@@ -13,7 +13,7 @@ use super::requests::{DnsHandle, Undone};
 use super::status::plan_of;
 use crate::task_handle::has_just_begun;
 
-/// How long providers may take. Less than what who forwards a call waits.
+/// How long to wait for the DNS providers. It is shorter than the timeout of an agent that forwards the call.
 const PROVIDERS_TIMEOUT: Duration = Duration::from_secs(11);
 
 pub async fn list(
@@ -63,14 +63,14 @@ pub async fn release(
     Ok(Response::new(v1::ReleaseDnsResponse { names }))
 }
 
-/// What the loop that publishes did, in good time.
-async fn done<T>(work: impl Future<Output = Result<T, Undone>>) -> Result<T, Failure> {
-    let late = |_| {
-        let words = "timed out waiting for the DNS provider; check the result with `hafleet dns`";
-        Failure::TimedOut(words.to_owned())
+/// Awaits a request to the DNS controller with a timeout, and converts its error.
+async fn done<T>(request: impl Future<Output = Result<T, Undone>>) -> Result<T, Failure> {
+    let timed_out = |_| {
+        let message = "timed out waiting for the DNS provider; check the result with `hafleet dns`";
+        Failure::TimedOut(message.to_owned())
     };
-    let done = tokio::time::timeout(PROVIDERS_TIMEOUT, work).await;
-    done.map_err(late)?.map_err(|undone| match undone {
+    let result = tokio::time::timeout(PROVIDERS_TIMEOUT, request).await;
+    result.map_err(timed_out)?.map_err(|request_error| match request_error {
         Undone::NotLeading => has_just_begun(),
         Undone::NothingPublished => Failure::invalid("name", "the spec has no DNS records"),
         Undone::Refused(OperateError::Provider(error)) => Failure::Internal(error.to_string()),

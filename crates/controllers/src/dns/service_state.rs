@@ -1,4 +1,4 @@
-//! The part of the cluster's view by which nodes are in service: for publication in DNS, and for Elastic IPs. Pure.
+//! Derives from the cluster view which nodes are in service, for DNS records and Elastic IPs. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -9,25 +9,25 @@ use hafleet_model::report::{ApplyState, DataPlaneHealth, MachineTrouble};
 use hafleet_model::{DocumentKind, NodeId, Term};
 use hafleet_state::{OverridesCache, term_led};
 
-/// What of the fleet matters here.
+/// The part of the cluster view that determines which nodes receive traffic.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ServiceState {
-    /// The term that this node leads.
+    /// The current term, if this node is the leader.
     pub(crate) term: Option<Term>,
     /// Whether a majority of the known nodes is alive.
     pub(crate) has_majority: bool,
-    /// All known nodes, before they are probed.
+    /// The state of all known nodes except witnesses, before probing.
     pub(crate) nodes: BTreeMap<NodeId, Seen>,
 }
 
-/// A node before it is probed.
+/// The state of one node according to gossip, before probing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Seen {
-    /// Where its HAProxy listens.
+    /// The address on which the node's HAProxy listens.
     pub(super) data_address: IpAddr,
-    /// Whether its agent says nothing of its HAProxy: it is silent, or has just begun.
+    /// Whether the state of HAProxy is unknown, because the agent is unreachable or has just started.
     pub(super) is_unsure: bool,
-    /// Whether a majority of the fleet hears nothing of it.
+    /// Whether a majority of the fleet receives no gossip from the node.
     is_unheard: bool,
     evidence: NodeEvidence,
 }
@@ -35,48 +35,49 @@ pub(crate) struct Seen {
 impl ServiceState {
     pub(crate) fn of(view: &View, drained: &BTreeSet<NodeId>) -> Self {
         let connected = view.members.iter().filter(|member| is_connected(member));
-        // Where most connections are broken, it is more likely to be this node that is cut off.
+        // If most connections are broken, this node is more likely to be the partitioned one.
         let connected = connected.map(|member| &member.report.id);
-        let are_links_believed = view.is_majority(connected);
+        let trusts_links = view.is_majority(connected);
         // A witness is never in service.
         let members = view.members.iter();
         let members = members.filter(|member| !member.report.is_witness);
         let has_majority = view.has_majority();
-        let seen = members.map(|member| {
+        let nodes = members.map(|member| {
             let id = member.report.id.clone();
-            let is_live = match are_links_believed {
+            let is_live = match trusts_links {
                 true => is_connected(member),
                 false => member.liveness.is_live(),
             };
             let is_drained = drained.contains(&id);
-            let seen = Seen {
+            let node = Seen {
                 is_unheard: has_majority && !member.liveness.is_live(),
                 ..Seen::of(member, is_live, is_drained)
             };
-            (id, seen)
+            (id, node)
         });
         Self {
             term: term_led(view),
             has_majority,
-            nodes: seen.collect(),
+            nodes: nodes.collect(),
         }
     }
 
     /// Returns whether the agent of any node does not respond.
     pub(super) fn has_silent_node(&self) -> bool {
-        self.nodes.values().any(|seen| !seen.evidence.is_live)
+        self.nodes.values().any(|node| !node.evidence.is_live)
     }
 }
 
-/// To whom no client is to be sent: who is drained, and who was, has left, and still has its HAProxy. Its drain is over with the
-/// write that it left; the view takes a moment longer.
+/// Returns the nodes that must receive no clients: drained nodes, and removed nodes, whose HAProxy may still run.
+///
+/// The write that records a node's removal also ends its drain, but the view reflects the removal slightly later.
 pub(crate) fn drained(overrides: &OverridesCache) -> BTreeSet<NodeId> {
-    let holding = overrides.holding();
-    let removed = holding.removed.into_keys();
-    holding.nodes.into_keys().chain(removed).collect()
+    let active = overrides.holding();
+    let removed = active.removed.into_keys();
+    active.nodes.into_keys().chain(removed).collect()
 }
 
-/// Whether it answers this node, rather than others that tell of it.
+/// Returns whether `member` responds to this node directly, as opposed to being live only according to gossip.
 fn is_connected(member: &Member) -> bool {
     member.is_self || member.liveness == Liveness::Live
 }
@@ -84,8 +85,8 @@ fn is_connected(member: &Member) -> bool {
 impl Seen {
     fn of(member: &Member, is_live: bool, is_drained: bool) -> Self {
         let report = &member.report;
-        // An agent that was just started has applied nothing yet, beside an HAProxy that has. One that holds a spec is
-        // judged by whether HAProxy serves.
+        // A newly started agent has applied nothing yet, although its HAProxy may be configured. If the agent has
+        // stored a spec, the node's state depends on whether HAProxy is serving.
         let has_spec = report.apply != ApplyState::Waiting
             || report.held.contains_key(&DocumentKind::Spec)
             || report.own_configuration.is_some();
@@ -98,7 +99,7 @@ impl Seen {
                 addresses: report.addresses.clone(),
                 weight: report.weight,
                 is_live,
-                // Whoever is sent to an address that the machine has lost reaches nobody.
+                // Clients cannot reach an address that the machine has lost.
                 is_serving: health == DataPlaneHealth::Up
                     && !report.troubles.contains_key(&MachineTrouble::Address),
                 has_spec,
@@ -108,14 +109,14 @@ impl Seen {
         }
     }
 
-    /// All that is known of it, with what a probe says; none where nothing may be asked.
+    /// Combines the gossiped state with the result of a probe. `probe` is `None` if there is no listener to probe.
     pub(super) fn probed(&self, probe: Option<Probe>) -> NodeEvidence {
-        let told = match self.is_unheard {
+        let fallback = match self.is_unheard {
             true => Probe::Fails,
             false => Probe::Unclear,
         };
         NodeEvidence {
-            probe: self.is_unsure.then_some(probe.unwrap_or(told)),
+            probe: self.is_unsure.then_some(probe.unwrap_or(fallback)),
             ..self.evidence.clone()
         }
     }

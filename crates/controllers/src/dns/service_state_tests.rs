@@ -59,69 +59,69 @@ fn state(others: Vec<Member>) -> ServiceState {
 }
 
 fn standing(state: &ServiceState, id: &str, probe: impl Into<Option<Probe>>) -> service::Standing {
-    let seen = &state.nodes[&NodeId::new(id).unwrap()];
-    seen.probed(probe.into()).standing()
+    let node = &state.nodes[&NodeId::new(id).unwrap()];
+    node.probed(probe.into()).standing()
 }
 
 #[test]
-fn a_broken_connection_counts_while_most_others_hold() {
-    let most = state(vec![suspect("a"), member("b", Liveness::Live)]);
+fn broken_link_counts_only_while_most_links_are_up() {
+    let majority = state(vec![suspect("a"), member("b", Liveness::Live)]);
     assert!(matches!(
-        standing(&most, "a", Probe::Fails),
+        standing(&majority, "a", Probe::Fails),
         service::Standing::Out(_)
     ));
     assert_eq!(
-        standing(&most, "b", Probe::Answers),
+        standing(&majority, "b", Probe::Answers),
         service::Standing::InService
     );
 
     assert!(
-        matches!(standing(&most, "a", None), service::Standing::Doubtful(_)),
+        matches!(standing(&majority, "a", None), service::Standing::Doubtful(_)),
         "the node is still live in gossip"
     );
 
-    let few = state(vec![suspect("a"), suspect("b")]);
-    assert!(few.has_majority);
-    assert_eq!(standing(&few, "a", None), service::Standing::InService);
+    let minority = state(vec![suspect("a"), suspect("b")]);
+    assert!(minority.has_majority);
+    assert_eq!(standing(&minority, "a", None), service::Standing::InService);
 }
 
 #[test]
-fn where_nothing_may_be_asked_the_silence_of_a_majority_decides() {
+fn quorum_decides_when_no_listener_can_be_probed() {
     let dead = || {
         let reason = "no answer".to_owned();
         member("a", Liveness::Dead { reason })
     };
-    let most = state(vec![dead(), member("b", Liveness::Live)]);
+    let majority = state(vec![dead(), member("b", Liveness::Live)]);
     let standing_of = |state: &ServiceState| standing(state, "a", None);
-    assert!(matches!(standing_of(&most), service::Standing::Out(_)));
-    let cut_off = Member {
+    assert!(matches!(standing_of(&majority), service::Standing::Out(_)));
+    let partitioned = Member {
         report: member("b", Liveness::Live).report,
         ..dead()
     };
-    let few = state(vec![dead(), cut_off]);
-    assert!(matches!(standing_of(&few), service::Standing::Doubtful(_)));
+    let minority = state(vec![dead(), partitioned]);
+    assert!(matches!(standing_of(&minority), service::Standing::Doubtful(_)));
 }
 
 #[test]
-fn an_agent_that_was_just_started_beside_its_haproxy_takes_no_node_out() {
+fn agent_restart_does_not_take_node_out_of_service() {
     let mut waiting = member("a", Liveness::Live);
     let report = Arc::make_mut(&mut waiting.report);
     report.apply = ApplyState::Waiting;
     report.data_plane = DataPlane::default();
-    let stamp = hafleet_model::Stamp {
+    let revision_id = hafleet_model::Stamp {
         revision: hafleet_model::Revision::new(Term(1), 1),
         digest: hafleet_model::Digest::of(b"x"),
     };
-    let mut holding = waiting.clone();
-    let report = Arc::make_mut(&mut holding.report);
-    report.held.insert(DocumentKind::Spec, stamp);
-    let of = |member: Member| standing(&state(vec![member]), "a", Probe::Answers);
-    assert!(matches!(of(holding), service::Standing::Doubtful(_)));
-    assert!(matches!(of(waiting), service::Standing::Out(_)));
+    let mut with_spec = waiting.clone();
+    let report = Arc::make_mut(&mut with_spec.report);
+    report.held.insert(DocumentKind::Spec, revision_id);
+    let standing_of = |member: Member| standing(&state(vec![member]), "a", Probe::Answers);
+    assert!(matches!(standing_of(with_spec), service::Standing::Doubtful(_)));
+    assert!(matches!(standing_of(waiting), service::Standing::Out(_)));
 }
 
 #[test]
-fn what_operators_drained_is_drained() {
+fn drained_node_is_draining() {
     let state = state(vec![member("drained", Liveness::Live)]);
     assert_eq!(
         standing(&state, "drained", Probe::Answers),
@@ -131,21 +131,21 @@ fn what_operators_drained_is_drained() {
 }
 
 #[test]
-fn a_node_with_a_configuration_of_its_own_needs_no_spec() {
-    let mut own = member("lb2", Liveness::Live);
-    Arc::make_mut(&mut own.report).apply = ApplyState::Waiting;
-    let without = standing(&state(vec![own.clone()]), "lb2", Probe::Answers);
+fn node_with_local_config_needs_no_spec() {
+    let mut node = member("lb2", Liveness::Live);
+    Arc::make_mut(&mut node.report).apply = ApplyState::Waiting;
+    let without_config = standing(&state(vec![node.clone()]), "lb2", Probe::Answers);
     assert_eq!(
-        without,
+        without_config,
         service::Standing::Out("it has applied no spec yet")
     );
-    Arc::make_mut(&mut own.report).own_configuration =
+    Arc::make_mut(&mut node.report).own_configuration =
         Some(hafleet_model::report::OwnConfiguration {
             author: "node lb2".into(),
             comment: String::new(),
             since_ms: 1,
             error: None,
         });
-    let with = standing(&state(vec![own]), "lb2", Probe::Answers);
-    assert_eq!(with, service::Standing::InService);
+    let with_config = standing(&state(vec![node]), "lb2", Probe::Answers);
+    assert_eq!(with_config, service::Standing::InService);
 }

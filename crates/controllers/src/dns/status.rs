@@ -1,4 +1,4 @@
-//! What publication says of itself, as messages of the wire.
+//! Converts the status of the DNS publisher to API messages and node conditions.
 
 use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -14,7 +14,7 @@ use hafleet_kit::abridged;
 use hafleet_model::NodeId;
 use hafleet_model::report::MachineTrouble;
 
-/// How names and nodes stand after a round.
+/// Builds the status of all DNS names and nodes after a round.
 pub(super) fn list_of(
     claimant: &Claimant,
     nodes: &BTreeMap<NodeId, NodeEvidence>,
@@ -29,7 +29,6 @@ pub(super) fn list_of(
     }
 }
 
-/// What a round would change.
 pub(crate) fn plan_of(names: Vec<NamePlan>) -> v1::PlanDnsResponse {
     let names = names.into_iter().map(|plan| v1::DnsNamePlan {
         zone: plan.zone,
@@ -127,28 +126,28 @@ fn timestamp(at: SystemTime) -> pbjson_types::Timestamp {
     convert::timestamp(i64::try_from(since.as_millis()).unwrap_or(i64::MAX))
 }
 
-/// What of a round somebody should know.
+/// Returns the conditions for DNS names that are unpublished, held back or out of sync.
 pub(crate) fn name_conditions(round: &Round) -> BTreeMap<MachineTrouble, String> {
     let names = round.names.iter();
-    let held = names.filter(|name| !name.held_back.is_empty() || !name.is_in_sync());
-    let (missing, others): (Vec<_>, Vec<_>) = held.partition(|name| name.published.is_empty());
-    let told = |names: Vec<&NameStatus>| {
-        let why = names.first()?.held_back.first();
-        let why = why.map_or(
+    let affected = names.filter(|name| !name.held_back.is_empty() || !name.is_in_sync());
+    let (missing, outdated): (Vec<_>, Vec<_>) = affected.partition(|name| name.published.is_empty());
+    let describe = |names: Vec<&NameStatus>| {
+        let reason = names.first()?.held_back.first();
+        let reason = reason.map_or(
             "the provider's records differ from those that the leader wrote",
             String::as_str,
         );
         Some(format!(
-            "{}: {why}",
+            "{}: {reason}",
             abridged(names.iter().map(|name| name.name.as_str()), 1)
         ))
     };
     let kinds = [
-        (MachineTrouble::Unpublished, told(missing)),
-        (MachineTrouble::Names, told(others)),
+        (MachineTrouble::Unpublished, describe(missing)),
+        (MachineTrouble::Names, describe(outdated)),
     ];
     let kinds = kinds.into_iter();
     kinds
-        .filter_map(|(kind, words)| Some((kind, words?)))
+        .filter_map(|(kind, message)| Some((kind, message?)))
         .collect()
 }
