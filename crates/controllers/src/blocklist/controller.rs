@@ -91,7 +91,7 @@ impl Reconcile for BlocklistController {
         }
         match (blocked, problem) {
             (Err(BlockError::NotAsked), _) => {
-                Outcome::Inert("no line of HAProxy's configuration refuses blocked clients")
+                Outcome::Inert("the HAProxy configuration has no rule that rejects blocked clients")
             }
             (_, Some(problem)) => Outcome::Failed(problem),
             (_, None) => Outcome::Done,

@@ -89,7 +89,7 @@ pub async fn unblock(
         });
         match left.next() {
             Some((network, wider)) => Err(Failure::invalid("networks", format!(
-                    "{wider} is blocked as well, and keeps addresses of {network} out: unblock it too"
+                    "{wider} is also blocked and overlaps {network}; unblock it too"
                 ))),
             None => Ok(blocked.len() < before),
         }
@@ -137,7 +137,7 @@ fn check_size(networks: &[Network], comment: &str) -> Result<(), Failure> {
         return Err(Failure::invalid(
             "comment",
             format!(
-                "it has {} bytes, and the limit is {MAX_COMMENT_LEN}: shorten it",
+                "{} bytes exceed the limit of {MAX_COMMENT_LEN}; shorten the comment",
                 comment.len()
             ),
         ));
@@ -323,7 +323,7 @@ impl Blocklist {
         });
         nodes.extend(away.map(|member| v1::BlocksOnNode {
             node_id: member.report.id.to_string(),
-            problem: "its agent does not answer. If its HAProxy serves, it refuses whom it refused before".to_owned(),
+            problem: "agent unreachable; if its HAProxy is running, it still enforces the previous blocklist".to_owned(),
             ..v1::BlocksOnNode::default()
         }));
         (nodes, refused)
@@ -334,7 +334,7 @@ fn too_many(error: &BodyError) -> Failure {
     Failure::invalid(
         "networks",
         format!(
-            "{}; a longer list belongs into a file of the spec, which `access.deny_file` names",
+            "{}; put a longer list in a file and reference it with `access.deny_file` in the spec",
             with_causes(error)
         ),
     )

@@ -28,13 +28,13 @@ pub async fn put(
             .bytes()
             .all(|byte| byte.is_ascii_uppercase() || byte.is_ascii_digit());
     if !is_id {
-        let problem = "an id is of 16 to 128 upper case letters and digits";
+        let problem = "an access key ID must have 16 to 128 uppercase letters and digits";
         Err(Failure::invalid("access_key_id", problem))?;
     }
     let is_secret = request.secret.len() >= MIN_SECRET_LEN
         && request.secret.bytes().all(|byte| byte.is_ascii_graphic());
     if !is_secret {
-        let problem = format!("a secret has at least {MIN_SECRET_LEN} letters, digits and signs");
+        let problem = format!("a secret must have at least {MIN_SECRET_LEN} ASCII letters, digits or punctuation characters");
         Err(Failure::invalid("secret", problem))?;
     }
     let vouched = credentials.vouch_for_holder(&request.certificate);

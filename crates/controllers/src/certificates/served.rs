@@ -254,12 +254,12 @@ impl Reconcile for ServedLoop {
                 self.seen.send_replace(served.into());
             }
             // That HAProxy is silent others say. What it served it serves still, as far as anybody knows.
-            Err(error) => tracing::debug!(error, "HAProxy does not tell its certificates"),
+            Err(error) => tracing::debug!(error, "cannot query HAProxy for its certificates"),
         }
         self.rested = Instant::now() + REST;
         if self.looks > 0 {
             self.looks -= 1;
-            return Outcome::later(SOON_AFTER, "HAProxy may be about to take others");
+            return Outcome::later(SOON_AFTER, "HAProxy may be about to load new certificates");
         }
         Outcome::Done
     }
@@ -336,6 +336,6 @@ backends: [{name: site, servers: [{name: s1, address: 192.0.2.1, port: 80}]}]
             lacking(&[shop.clone(), none]),
             ["*.other.example", "a.b.shop.example"]
         );
-        assert_eq!(lacking(&[shop]), [""; 0], "the other is not loaded yet");
+        assert_eq!(lacking(&[shop]), [""; 0], "the second certificate is not loaded yet");
     }
 }

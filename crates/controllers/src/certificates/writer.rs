@@ -84,7 +84,7 @@ impl CertificateWriter {
             CertificateChange::Remove { .. } => format!("remove {name}"),
             CertificateChange::PutAccessKey(_) => format!("put access key {name}"),
             CertificateChange::RemoveAccessKey => format!("remove access key {name}"),
-            CertificateChange::PutIssuer { .. } => "put the fleet's issuer".to_owned(),
+            CertificateChange::PutIssuer { .. } => "put the intermediate CA".to_owned(),
         };
         let intent = Intent::new(intent.author.clone(), comment, intent.force);
         let written = self.edit(key, &intent, |secrets| {
@@ -143,7 +143,7 @@ impl CertificateWriter {
             let body = self.sealed(&secrets, Some(&current), KeyChoice::New)?;
             let key = body.key.as_ref().ok_or_else(|| {
                 refused(
-                    "a live node is of a version that cannot read sealed secrets: upgrade it first",
+                    "a live node runs a version that cannot read encrypted secrets; upgrade it first",
                 )
             })?;
             let nodes: Vec<_> = body.nodes.iter().map(ToString::to_string).collect();
@@ -158,7 +158,8 @@ impl CertificateWriter {
         let _lock = secrets.lock().await;
         let written = secrets.update(Author::of(intent), |current| ready(draft(current)));
         written.await?.map(Written::from).ok_or_else(|| {
-            refused("the fleet has no certificates, and so no key: `hafleet certificate put` makes the first")
+            refused("the fleet has no certificates, so there is no key to rotate; `hafleet certificate \
+                 put` creates the first key")
         })
     }
 
@@ -175,7 +176,8 @@ impl CertificateWriter {
     ) -> Result<Written, Failure> {
         let refused = |problem: String| Failure::invalid("certificate_pem", problem);
         if !issuer.is_fleets() || !credentials.vouch_for_issuer(issuer) {
-            let problem = "no authority of this fleet has signed it as an issuer of the whole fleet, or it has taken it back: make one with `hafleet pki issuer`";
+            let problem = "not signed by a root CA of this fleet as a fleet-wide intermediate CA, or revoked; \
+                 create one with `hafleet pki intermediate`";
             return Err(refused(problem.to_owned()));
         }
         self.fleet.expect_leader()?;
@@ -209,7 +211,7 @@ impl CertificateWriter {
         if !allow_expired {
             let timely = bundle.check_time(Timestamp::now());
             timely.map_err(|error| {
-                refused(format!("{error}. --allow-expired takes it all the same"))
+                refused(format!("{error}. Use --allow-expired to store it anyway"))
             })?;
         }
         let inspector = &self.renderer.inspector;
@@ -247,7 +249,9 @@ impl CertificateWriter {
                 return Err(Failure::invalid(
                     "name",
                     format!(
-                        "the fleet renews {name} by itself, and would replace yours: take it out of `certificates` in the spec first, or choose another name"
+                        "the fleet renews {name} automatically and would overwrite this \
+                         certificate; remove it from `certificates` in the spec first, or choose \
+                         another name"
                     ),
                 ));
             }
@@ -272,7 +276,7 @@ impl CertificateWriter {
                 if !secrets.remove_access_key(name) {
                     return Err(Failure::invalid(
                         "access_key_id",
-                        format!("there is no {name}; `hafleet elb key list` shows all"),
+                        format!("access key {name} does not exist; see `hafleet compat elb key list`"),
                     ));
                 }
                 true

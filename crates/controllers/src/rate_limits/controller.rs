@@ -98,16 +98,16 @@ impl Reconcile for RateLimitController {
     async fn reconcile(&mut self, _: Activation) -> Outcome {
         let rates = self.renderer.inspector.shared_rates();
         if rates.is_empty() {
-            return Outcome::Inert("no rate limit is the fleet's");
+            return Outcome::Inert("there are no fleet-wide rate limits");
         }
         let leader = self.renderer.fleet.view().leadership.leader.clone();
         let Some(leader) = leader else {
-            return Outcome::Inert("nobody leads, and each load balancer counts alone");
+            return Outcome::Inert("no leader; each load balancer counts only its own requests");
         };
         match self.exchange(&rates, &leader).await {
             Ok(()) => Outcome::Done,
             Err(reason) => Outcome::Failed(format!(
-                "this load balancer counts requests alone: {reason}"
+                "this load balancer counts only its own requests: {reason}"
             )),
         }
     }
@@ -164,6 +164,6 @@ mod tests {
         assert_eq!(exchange("n3", 3, 1), 120);
         assert_eq!(exchange("n1", 101, 1), 23);
         assert_eq!(exchange("n2", 20, 3), 104);
-        assert_eq!(exchange("n3", 3, 30), 0, "nobody else is there any more");
+        assert_eq!(exchange("n3", 3, 30), 0, "the other nodes' counts have expired");
     }
 }
