@@ -1,4 +1,5 @@
-//! Applies the blocklist to the local HAProxy, without waiting for any other change. Each node expires blocks by itself.
+//! Applies the blocklist to the local HAProxy, without waiting for any other change. Each node expires blocks
+//! independently.
 
 use std::sync::Arc;
 
@@ -9,39 +10,36 @@ use hafleet_state::{Activation, BlocksCache, Fleet, Outcome, Pace, Reconcile, wa
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// What others change in HAProxy's map is put right at this pace.
+/// The interval at which external changes to HAProxy's map are reverted.
 pub const PACE: Pace = Pace::every_ms(10_000).backoff_ms(200, 10_000);
 
-/// What of the blocks this node's HAProxy has.
+/// The state of the blocklist in the local HAProxy.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Standing {
-    /// The revision that it has last had.
+    /// The last revision that was applied.
     pub applied: Option<Revision>,
-    /// Why it does not have the newest.
+    /// The reason why the newest revision is not applied.
     pub problem: Option<String>,
 }
 
 /// The blocklist on this node, shared by its controller, RPC handlers and metrics.
 #[derive(Clone)]
 pub struct Blocklist {
-    /// The fleet that stores it.
     pub fleet: Fleet,
     /// The source of the guard against lockouts.
     pub lists: ListsCache,
     /// `None` on a witness.
     pub blocker: Option<Blocker>,
-    /// The revision that HAProxy has.
     pub standing: watch::Sender<Standing>,
 }
 
-/// Brings the blocks to this node's HAProxy.
+/// The control loop that applies the blocklist to the local HAProxy.
 pub struct BlocklistController {
     cache: BlocksCache,
     blocker: Blocker,
     document: watch::Receiver<Option<Arc<Document>>>,
     standing: watch::Sender<Standing>,
     served_by: Option<ProcessId>,
-    /// When the next block is over.
     due: Option<Instant>,
 }
 
@@ -74,22 +72,22 @@ impl Reconcile for BlocklistController {
         self.document.mark_unchanged();
         self.served_by = self.blocker.process();
         let stored = self.cache.newest();
-        let holding = stored.holding();
-        let next = holding.next_expiry();
-        self.due = next.and_then(|ms| stored.clock.moment(ms));
-        let blocked = self.blocker.block(&holding.names()).await;
-        let problem = blocked.as_ref().err().map(|error| with_causes(error));
-        self.standing.send_modify(|standing| {
+        let active = stored.holding();
+        let next_expiry_ms = active.next_expiry();
+        self.due = next_expiry_ms.and_then(|ms| stored.clock.moment(ms));
+        let result = self.blocker.block(&active.names()).await;
+        let problem = result.as_ref().err().map(|error| with_causes(error));
+        self.standing.send_modify(|status| {
             if problem.is_none() {
-                standing.applied = stored.revision;
+                status.applied = stored.revision;
             }
-            standing.problem.clone_from(&problem);
+            status.problem.clone_from(&problem);
         });
-        if !holding.networks.is_empty() {
-            // What a process has counted goes with it when it dies.
+        if !active.networks.is_empty() {
+            // Collect the rejection counters now, because they are lost when the HAProxy process exits.
             self.blocker.refused().await;
         }
-        match (blocked, problem) {
+        match (result, problem) {
             (Err(BlockError::NotAsked), _) => {
                 Outcome::Inert("the HAProxy configuration has no rule that rejects blocked clients")
             }

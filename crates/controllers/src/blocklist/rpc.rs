@@ -1,4 +1,4 @@
-//! Clients that every HAProxy refuses: who is blocked, and who is no longer.
+//! RPC handlers that add, remove and list blocks.
 #![expect(missing_docs, reason = "admin.proto documents the RPCs")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,44 +23,44 @@ use tonic::{Request, Response};
 
 use super::controller::Blocklist;
 
-/// How long a node may take to have its HAProxy refuse whom a revision names, before that is told.
+/// How long a response waits for a node to apply a revision of the blocklist.
 const EFFECT: Duration = Duration::from_secs(2);
 
 pub async fn block(
     blocklist: &Blocklist,
     request: Request<v1::BlockNetworksRequest>,
 ) -> Answer<v1::WriteBlocksResponse> {
-    let from = caller(&request)?.remote.ip();
+    let remote_ip = caller(&request)?.remote.ip();
     let (note, author, request) = received(request)?;
     note.about(request.networks.join(" "));
     let networks = networks(&request.networks)?;
     check_size(&networks, &request.comment)?;
-    let lasting = lasting(request.lasting)?;
-    let also: Option<IpAddr> = optional("caller_address", &request.caller_address)?;
+    let ttl = lasting(request.lasting)?;
+    let reported_ip: Option<IpAddr> = optional("caller_address", &request.caller_address)?;
     if !request.force {
         let guard = blocklist.lists.guard();
-        let callers: Vec<_> = [Some(from), also].into_iter().flatten().collect();
+        let callers: Vec<_> = [Some(remote_ip), reported_ip].into_iter().flatten().collect();
         for &network in &networks {
-            if let Some(why) = guard.objection_to_block(network, &callers) {
-                return Err(Failure::LocksOut { network, why }.into());
+            if let Some(reason) = guard.objection_to_block(network, &callers) {
+                return Err(Failure::LocksOut { network, why: reason }.into());
             }
         }
     }
     let intent = Intent::new(author, request.comment, request.force_without_majority);
-    let done = format!("block {}", abridged(&networks, 1));
+    let summary = format!("block {}", abridged(&networks, 1));
     blocklist
-        .change_blocks(&intent, &done, &note, |blocked, now_ms| {
-            let end = |lasting: Duration| {
-                let ms = i64::try_from(lasting.as_millis()).unwrap_or(i64::MAX);
+        .change_blocks(&intent, &summary, &note, |blocked, now_ms| {
+            let expiry = |ttl: Duration| {
+                let ms = i64::try_from(ttl.as_millis()).unwrap_or(i64::MAX);
                 now_ms.saturating_add(ms)
             };
-            let by = Provenance {
+            let provenance = Provenance {
                 author: intent.author.clone(),
                 comment: intent.comment.clone(),
                 since_ms: now_ms,
-                until_ms: lasting.map(end),
+                until_ms: ttl.map(expiry),
             };
-            blocked.extend(networks.iter().map(|network| (*network, by.clone())));
+            blocked.extend(networks.iter().map(|network| (*network, provenance.clone())));
             Ok(true)
         })
         .await
@@ -74,22 +74,22 @@ pub async fn unblock(
     note.about(request.networks.join(" "));
     let networks = networks(&request.networks)?;
     let intent = Intent::new(author, request.comment, request.force_without_majority);
-    let done = format!("unblock {}", abridged(&networks, 1));
-    blocklist.change_blocks(&intent, &done, &note, |blocked, _| {
+    let summary = format!("unblock {}", abridged(&networks, 1));
+    blocklist.change_blocks(&intent, &summary, &note, |blocked, _| {
         let before = blocked.len();
         for network in &networks {
             blocked.remove(network);
         }
-        let mut left = networks.iter().filter_map(|network| {
+        let mut overlapping = networks.iter().filter_map(|network| {
             // Networks are ordered by their first address, so a narrower one directly follows.
             let narrower = blocked.range(network..).next().map(|(other, _)| *other);
             let narrower = narrower.filter(|other| other.overlaps(network));
             let wider = network.supernets().find(|wider| blocked.contains_key(wider));
             Some((network, wider.or(narrower)?))
         });
-        match left.next() {
-            Some((network, wider)) => Err(Failure::invalid("networks", format!(
-                    "{wider} is also blocked and overlaps {network}; unblock it too"
+        match overlapping.next() {
+            Some((network, other)) => Err(Failure::invalid("networks", format!(
+                    "{other} is also blocked and overlaps {network}; unblock it too"
                 ))),
             None => Ok(blocked.len() < before),
         }
@@ -103,21 +103,21 @@ pub async fn list(
 ) -> Answer<v1::ListBlocksResponse> {
     let request = request.into_inner();
     let revision: Option<Revision> = optional("revision", &request.revision)?;
-    let own = blocklist.own_blocks(revision).await;
+    let local = blocklist.own_blocks(revision).await;
     if request.this_node_only {
-        return Ok(Response::new(own));
+        return Ok(Response::new(local));
     }
-    let (nodes, refused) = blocklist.blocks_elsewhere(&request.revision).await;
-    let mut list = own;
+    let (nodes, rejected) = blocklist.blocks_elsewhere(&request.revision).await;
+    let mut list = local;
     list.nodes.extend(nodes);
     list.nodes.sort_by(|a, b| a.node_id.cmp(&b.node_id));
     for network in &mut list.networks {
-        network.refused += refused.get(&network.network).copied().unwrap_or_default();
+        network.refused += rejected.get(&network.network).copied().unwrap_or_default();
     }
     Ok(Response::new(list))
 }
 
-/// The networks that `texts` name. Of one IPv6 address it is the network out of which its client may take any other.
+/// Parses CIDRs. A single IPv6 address is widened to the prefix within which its client can choose any other address.
 fn networks(texts: &[String]) -> Result<Vec<Network>, Failure> {
     if texts.is_empty() {
         required::<Network>("networks", "")?;
@@ -153,26 +153,28 @@ fn check_size(networks: &[Network], comment: &str) -> Result<(), Failure> {
 }
 
 impl Blocklist {
-    /// Has `change` make of the networks that are blocked now, by this node's clock, what they are to be, and writes that while this node
-    /// leads; then waits a moment until HAProxies have it. `change` returns whether it has changed anything.
+    /// Applies `change` to the active blocks, writes the result as the leader, and waits briefly for the nodes to apply
+    /// it.
+    ///
+    /// `change` receives the blocks and the current time by this node's clock, and returns whether it modified them.
     async fn change_blocks(
         &self,
         intent: &Intent,
-        done: &str,
+        summary: &str,
         note: &Note,
         change: impl Fn(&mut BTreeMap<Network, Provenance>, i64) -> Result<bool, Failure>,
     ) -> Answer<v1::WriteBlocksResponse> {
         self.fleet.expect_leader()?;
         let cache = &self.fleet.blocks;
         let comment = match intent.comment.as_str() {
-            "" => done.to_owned(),
-            comment => format!("{done}: {comment}"),
+            "" => summary.to_owned(),
+            comment => format!("{summary}: {comment}"),
         };
         let draft = |current: Option<&Document>| -> Result<Option<Draft>, Failure> {
             if let Some(current) = current {
-                // A document of a later version must not be overwritten.
-                let read = Blocks::parse(current.body());
-                read.map_err(|error| Failure::Internal(with_causes(&error)))?;
+                // A document that a newer release wrote must not be overwritten.
+                let parsed = Blocks::parse(current.body());
+                parsed.map_err(|error| Failure::Internal(with_causes(&error)))?;
             }
             // This node leads, so its clock is the leader's.
             cache.set_clock(now_ms());
@@ -185,16 +187,16 @@ impl Blocklist {
             blocks.check_count().map_err(|error| too_many(&error))?;
             Ok(Some(Draft::new(blocks.body(), comment.clone())))
         };
-        let (lock, mut seen) = (cache.lock().await, None);
+        let (lock, mut latest) = (cache.lock().await, None);
         let written = cache.update(Author::of(intent), |current| {
-            seen = current;
-            ready(draft(seen.as_deref()))
+            latest = current;
+            ready(draft(latest.as_deref()))
         });
         let written = written.await?;
         drop(lock);
         match written {
             Some(written) => Ok(self.with_effect(Written::from(written).answer(note)).await),
-            None => self.unchanged_blocks(seen.as_deref(), intent, note).await,
+            None => self.unchanged_blocks(latest.as_deref(), intent, note).await,
         }
     }
 
@@ -214,63 +216,64 @@ impl Blocklist {
             }));
         };
         let written = Written::as_it_is(&self.fleet.cluster, current, &intent.author);
-        let answer = written.await.answer(note);
-        Ok(self.with_effect(answer).await)
+        let response = written.await.answer(note);
+        Ok(self.with_effect(response).await)
     }
 
-    /// `answer` with what became of its revision on all nodes.
+    /// Adds each node's status for the written revision to `response`.
     async fn with_effect(
         &self,
-        mut answer: Response<v1::WriteBlocksResponse>,
+        mut response: Response<v1::WriteBlocksResponse>,
     ) -> Response<v1::WriteBlocksResponse> {
-        let written = answer.get_mut();
+        let written = response.get_mut();
         let revision = written.revision.clone().unwrap_or_default().revision;
-        let own = self.own_blocks(revision.parse().ok());
-        let (own, (others, _)) = tokio::join!(own, self.blocks_elsewhere(&revision));
-        written.nodes = own.nodes;
+        let local = self.own_blocks(revision.parse().ok());
+        let (local, (others, _)) = tokio::join!(local, self.blocks_elsewhere(&revision));
+        written.nodes = local.nodes;
         written.nodes.extend(others);
         written.nodes.sort_by(|a, b| a.node_id.cmp(&b.node_id));
-        answer
+        response
     }
 
-    /// What this node knows of the blocks, as soon as its HAProxy has those of `revision` or it is known that it has not.
+    /// Returns this node's blocklist once HAProxy has applied `revision`, applying has failed, or [`APPLY_TIMEOUT`] has
+    /// elapsed.
     async fn own_blocks(&self, revision: Option<Revision>) -> v1::ListBlocksResponse {
-        let mut standing = self.standing.subscribe();
-        let is_settled = standing
-            .wait_for(|standing| standing.applied >= revision || standing.problem.is_some());
+        let mut status = self.standing.subscribe();
+        let settled = status
+            .wait_for(|status| status.applied >= revision || status.problem.is_some());
         if let Some(blocker) = &self.blocker {
-            // Where it takes longer, the revision tells.
-            let _ = tokio::time::timeout(EFFECT, is_settled).await;
-            let (refused, since) = blocker.refused().await;
-            return self.told_blocks(&refused, Some(since));
+            // After a timeout, the response shows the older revision.
+            let _ = tokio::time::timeout(EFFECT, settled).await;
+            let (rejected, since) = blocker.refused().await;
+            return self.told_blocks(&rejected, Some(since));
         }
         self.told_blocks(&BTreeMap::new(), None)
     }
 
     fn told_blocks(
         &self,
-        refused: &BTreeMap<Network, u64>,
+        rejected: &BTreeMap<Network, u64>,
         since: Option<SystemTime>,
     ) -> v1::ListBlocksResponse {
         let blocks = self.fleet.blocks.holding();
         let networks = blocks
             .networks
             .into_iter()
-            .map(|(network, by)| v1::BlockedNetwork {
+            .map(|(network, provenance)| v1::BlockedNetwork {
                 network: network.to_string(),
-                provenance: Some(by.into()),
-                refused: refused.get(&network).copied().unwrap_or_default(),
+                provenance: Some(provenance.into()),
+                refused: rejected.get(&network).copied().unwrap_or_default(),
             });
-        let standing = self.standing.borrow().clone();
+        let status = self.standing.borrow().clone();
         let node = since.map(|since| {
             let since = since.duration_since(UNIX_EPOCH).unwrap_or_default();
             v1::BlocksOnNode {
                 node_id: self.fleet.node.to_string(),
-                revision: standing
+                revision: status
                     .applied
                     .map(|revision| revision.to_string())
                     .unwrap_or_default(),
-                problem: standing.problem.unwrap_or_default(),
+                problem: status.problem.unwrap_or_default(),
                 live: true,
                 counted_since: Some(timestamp(
                     i64::try_from(since.as_millis()).unwrap_or(i64::MAX),
@@ -287,25 +290,25 @@ impl Blocklist {
         }
     }
 
-    /// What the other nodes with an HAProxy say of `revision`, and how many requests they have refused, by network.
+    /// Queries the other load balancers for their status of `revision`, and sums their rejected requests per CIDR.
     async fn blocks_elsewhere(
         &self,
         revision: &str,
     ) -> (Vec<v1::BlocksOnNode>, BTreeMap<String, u64>) {
-        let asked = self
+        let requests = self
             .fleet
             .others_with_haproxy()
             .into_iter()
             .map(|node| async move {
-                let answer = Peer::blocks(&self.fleet.cluster, &node, revision).await;
-                (node, answer)
+                let response = Peer::blocks(&self.fleet.cluster, &node, revision).await;
+                (node, response)
             });
-        let (mut nodes, mut refused) = (Vec::new(), BTreeMap::<String, u64>::new());
-        for (node, answer) in join_all(asked).await {
-            match answer {
+        let (mut nodes, mut rejected) = (Vec::new(), BTreeMap::<String, u64>::new());
+        for (node, response) in join_all(requests).await {
+            match response {
                 Ok(list) => {
                     for network in list.networks {
-                        *refused.entry(network.network).or_default() += network.refused;
+                        *rejected.entry(network.network).or_default() += network.refused;
                     }
                     nodes.extend(list.nodes);
                 }
@@ -318,15 +321,15 @@ impl Blocklist {
             }
         }
         let view = self.fleet.view();
-        let away = view.members.iter().filter(|member| {
+        let unreachable = view.members.iter().filter(|member| {
             member.is_counted && !member.liveness.is_live() && !member.report.is_witness
         });
-        nodes.extend(away.map(|member| v1::BlocksOnNode {
+        nodes.extend(unreachable.map(|member| v1::BlocksOnNode {
             node_id: member.report.id.to_string(),
             problem: "agent unreachable; if its HAProxy is running, it still enforces the previous blocklist".to_owned(),
             ..v1::BlocksOnNode::default()
         }));
-        (nodes, refused)
+        (nodes, rejected)
     }
 }
 

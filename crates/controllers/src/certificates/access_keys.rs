@@ -1,4 +1,4 @@
-//! The access keys of programs: made, removed, and told without their secrets.
+//! RPC handlers for the access keys of the ELB-compatible API. Responses never include a key's secret.
 #![expect(missing_docs, reason = "admin.proto documents the RPCs")]
 
 use hafleet_api::call::{Answer, Intent, received, required};
@@ -22,23 +22,23 @@ pub async fn put(
     note.about(request.access_key_id.as_str());
     let id: CertificateName = required("access_key_id", &request.access_key_id)?;
 
-    let is_id = (16..=128).contains(&id.as_str().len())
+    let is_valid_id = (16..=128).contains(&id.as_str().len())
         && id
             .as_str()
             .bytes()
             .all(|byte| byte.is_ascii_uppercase() || byte.is_ascii_digit());
-    if !is_id {
+    if !is_valid_id {
         let problem = "an access key ID must have 16 to 128 uppercase letters and digits";
         Err(Failure::invalid("access_key_id", problem))?;
     }
-    let is_secret = request.secret.len() >= MIN_SECRET_LEN
+    let is_valid_secret = request.secret.len() >= MIN_SECRET_LEN
         && request.secret.bytes().all(|byte| byte.is_ascii_graphic());
-    if !is_secret {
+    if !is_valid_secret {
         let problem = format!("a secret must have at least {MIN_SECRET_LEN} ASCII letters, digits or punctuation characters");
         Err(Failure::invalid("secret", problem))?;
     }
-    let vouched = credentials.vouch_for_holder(&request.certificate);
-    vouched.map_err(|problem| Failure::invalid("certificate", problem))?;
+    let verified = credentials.vouch_for_holder(&request.certificate);
+    verified.map_err(|problem| Failure::invalid("certificate", problem))?;
     let change = CertificateChange::PutAccessKey(AccessKey {
         secret: Confidential::new(request.secret),
         certificate: request.certificate,
@@ -69,13 +69,13 @@ pub async fn list(
     let secrets = fleet.secrets.open().map_err(Failure::from)?;
 
     let keys = secrets.access_keys().iter().map(|(id, key)| {
-        let facts = certificate::describe(&key.certificate).ok();
-        let identity = facts.and_then(|facts| facts.identity);
-        let vouched = credentials.vouch_for_holder(&key.certificate);
+        let details = certificate::describe(&key.certificate).ok();
+        let identity = details.and_then(|details| details.identity);
+        let verified = credentials.vouch_for_holder(&key.certificate);
         v1::AccessKeyInfo {
             access_key_id: id.to_string(),
             person: identity.map_or_else(String::new, |identity| identity.principal.to_string()),
-            problem: vouched.err().unwrap_or_default(),
+            problem: verified.err().unwrap_or_default(),
         }
     });
     Ok(Response::new(v1::ListAccessKeysResponse {

@@ -1,4 +1,4 @@
-//! The fleet's certificates: what callers are told of them and ask of them. Nothing that is told has a key in it.
+//! RPC handlers for the fleet's certificates. Responses never include a private key.
 #![expect(missing_docs, reason = "admin.proto documents the RPCs")]
 
 use hafleet_api::call::{Answer, Intent, caller, received, required};
@@ -13,7 +13,7 @@ use tonic::{Request, Response, Status};
 use super::served::ServedCertificates;
 use super::writer::{CertificateChange, CertificateWriter, Uses};
 
-/// A certificate that can be read, or why it cannot.
+/// A parsed certificate bundle, or the parse error.
 pub type ReadBundle = Result<Bundle, String>;
 
 pub async fn list(
@@ -22,14 +22,14 @@ pub async fn list(
     served: &ServedCertificates,
     request: Request<v1::ListCertificatesRequest>,
 ) -> Answer<v1::ListCertificatesResponse> {
-    let uses = uses(writer, permits, &request).await?;
+    let usage = uses(writer, permits, &request).await?;
     let certificates = bundles(&writer.fleet)?.into_iter();
     let conflicts = writer.fleet.conflicts_of(DocumentKind::Secrets).into_iter();
     let newest = writer.fleet.secrets.document();
     Ok(Response::new(v1::ListCertificatesResponse {
         revision: newest.map(|document| document.header().clone().into()),
         certificates: certificates
-            .map(|(name, bundle)| info(&name, bundle, &uses))
+            .map(|(name, bundle)| info(&name, bundle, &usage))
             .collect(),
         conflicts: conflicts.map(Into::into).collect(),
         files: files(served),
@@ -46,8 +46,8 @@ pub async fn get(
     let secrets = writer.fleet.secrets.open().map_err(Failure::from)?;
     let pem = secrets.get(&name);
     let pem = pem.ok_or_else(|| Failure::UnknownCertificate(name.clone()))?;
-    let uses = uses(writer, permits, &request).await?;
-    Ok(Response::new(info(&name, read(pem), &uses)))
+    let usage = uses(writer, permits, &request).await?;
+    Ok(Response::new(info(&name, read(pem), &usage)))
 }
 
 pub async fn put(
@@ -101,24 +101,24 @@ async fn uses<T>(
     Ok(Uses::of(&writer.renderer))
 }
 
-/// The fleet's certificates as this node holds them, by name.
+/// Returns the name and parsed bundle of each certificate in this node's copy of the secrets.
 pub fn bundles(fleet: &Fleet) -> Result<Vec<(CertificateName, ReadBundle)>, Failure> {
     let secrets = fleet.secrets.open().map_err(Failure::from)?;
-    let all = secrets.iter();
-    Ok(all.map(|(name, pem)| (name.clone(), read(pem))).collect())
+    let certificates = secrets.iter();
+    Ok(certificates.map(|(name, pem)| (name.clone(), read(pem))).collect())
 }
 
-/// The certificates that HAProxy shows and the fleet does not keep.
+/// Returns the certificates that HAProxy serves from local files.
 fn files(served: &ServedCertificates) -> Vec<v1::CertificateInfo> {
     let served = served.borrow().clone();
-    let files = served.iter().filter(|one| !one.is_fleets);
-    let seconds = |at: Option<jiff::Timestamp>| Some(timestamp(at?.as_millisecond()));
-    let files = files.map(|one| v1::CertificateInfo {
-        name: one.name.clone(),
+    let files = served.iter().filter(|certificate| !certificate.is_fleets);
+    let to_proto = |at: Option<jiff::Timestamp>| Some(timestamp(at?.as_millisecond()));
+    let files = files.map(|certificate| v1::CertificateInfo {
+        name: certificate.name.clone(),
         certificate: Some(v1::TrafficCertificate {
-            names: one.names.clone(),
-            not_before: seconds(one.not_before),
-            not_after: seconds(one.not_after),
+            names: certificate.names.clone(),
+            not_before: to_proto(certificate.not_before),
+            not_after: to_proto(certificate.not_after),
             ..v1::TrafficCertificate::default()
         }),
         ..v1::CertificateInfo::default()
@@ -130,10 +130,10 @@ fn read(pem: &Confidential) -> ReadBundle {
     Bundle::read([pem.expose()]).map_err(|error| error.to_string())
 }
 
-fn info(name: &CertificateName, bundle: ReadBundle, uses: &Uses) -> v1::CertificateInfo {
+fn info(name: &CertificateName, bundle: ReadBundle, usage: &Uses) -> v1::CertificateInfo {
     let base = v1::CertificateInfo {
         name: name.to_string(),
-        used_by: uses.of_certificate(name),
+        used_by: usage.of_certificate(name),
         ..v1::CertificateInfo::default()
     };
     match bundle {

@@ -1,5 +1,6 @@
-//! The certificates that this node's HAProxy shows. Whoever tells of them has them from here: the node's report, `hafleet check
-//! certificates`, metrics and pages.
+//! Tracks the certificates that the local HAProxy serves.
+//!
+//! This is the only source for the node's report, `hafleet check certificates`, metrics and the dashboard.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -20,16 +21,16 @@ use jiff::tz::TimeZone;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-/// Between two looks.
 pub const PACE: Pace = Pace::every_ms(60_000).backoff_ms(5_000, 60_000);
-/// HAProxy takes another certificate some moments after the fleet has it: so many looks follow a change, so long after each other.
+/// The number of extra checks after a change. HAProxy loads a certificate shortly after the fleet stores it.
 const LOOKS: u32 = 3;
 const SOON_AFTER: Duration = Duration::from_secs(3);
-/// The least time between two looks. HAProxy is asked for each certificate, and changes may come by the hundred in a second.
+/// Limits the rate of checks. Each check queries HAProxy once per certificate, and hundreds of changes can arrive per
+/// second.
 const REST: Duration = Duration::from_millis(250);
-/// The most of each kind that are reported.
+/// The limit on each list in the node's report.
 const REPORTED: usize = 6;
-/// The longest name that is reported, in characters.
+/// Longer names are truncated in the node's report.
 const MAX_NAME: usize = 120;
 
 /// The certificates that the local HAProxy had at the last check.
@@ -38,149 +39,152 @@ pub type ServedCertificates = watch::Sender<Arc<[Served]>>;
 /// A certificate that HAProxy has loaded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Served {
-    /// What binds call it, or its file.
+    /// The name that binds use, or the file path.
     pub name: String,
-    /// Whether the fleet keeps it; else it is a file of the node's.
+    /// Whether the fleet stores the certificate. Otherwise it is a local file.
     pub is_fleets: bool,
-    /// The host names that it is good for.
+    /// The host names that the certificate covers.
     pub names: Vec<String>,
-    /// Valid from; none where HAProxy does not say.
+    /// The start of the validity period, if HAProxy reports it.
     pub not_before: Option<Timestamp>,
-    /// Valid until, as is all of its chain that is known; none where HAProxy does not say.
+    /// The earliest expiry of the certificate and its known chain, if HAProxy reports one.
     pub not_after: Option<Timestamp>,
 }
 
 impl Served {
-    /// From when on its end is near.
+    /// Returns the time from which the certificate counts as expiring soon.
     pub fn near(&self) -> Option<Timestamp> {
-        let end = self.not_after?;
-        let life = self.not_before.map(|begin| end.duration_since(begin));
-        let life = life.and_then(|life| Duration::try_from(life).ok());
-        end.checked_sub(near_end(life.unwrap_or(Duration::MAX), SOON))
+        let expiry = self.not_after?;
+        let lifetime = self.not_before.map(|start| expiry.duration_since(start));
+        let lifetime = lifetime.and_then(|lifetime| Duration::try_from(lifetime).ok());
+        expiry.checked_sub(near_end(lifetime.unwrap_or(Duration::MAX), SOON))
             .ok()
     }
 
-    /// Whether a bind that names `certificate` has this one. A name may be a directory's, or that of one for each kind of key.
+    /// Returns whether a bind that lists `certificate` loads this one. The name may be a directory, or a bundle with
+    /// one file per key type.
     fn is_of(&self, certificate: &str) -> bool {
-        let rest = self.name.strip_prefix(certificate);
-        rest.is_some_and(|rest| {
-            rest.is_empty() || rest.starts_with('/') || [".rsa", ".ecdsa", ".dsa"].contains(&rest)
+        let suffix = self.name.strip_prefix(certificate);
+        suffix.is_some_and(|suffix| {
+            suffix.is_empty() || suffix.starts_with('/') || [".rsa", ".ecdsa", ".dsa"].contains(&suffix)
         })
     }
 
-    /// Whether clients that ask for `host`, a route's, take it. Of `*.example.com` any name below that is enough.
+    /// Returns whether the certificate is valid for a route's `host`. For `*.example.com`, any name in that domain is
+    /// enough.
     fn is_for(&self, host: &str) -> bool {
         let host = host.to_ascii_lowercase();
         self.names.iter().any(|name| {
             let name = name.to_ascii_lowercase();
-            let above = host.split_once('.').map(|(_, above)| above);
-            let is_wild = name
+            let parent = host.split_once('.').map(|(_, parent)| parent);
+            let matches_wildcard = name
                 .strip_prefix("*.")
-                .is_some_and(|rest| above == Some(rest));
-            let is_below = host
+                .is_some_and(|domain| parent == Some(domain));
+            let is_subdomain = host
                 .strip_prefix('*')
-                .is_some_and(|rest| name.ends_with(rest));
-            name == host || is_wild || is_below
+                .is_some_and(|domain| name.ends_with(domain));
+            name == host || matches_wildcard || is_subdomain
         })
     }
 }
 
-/// Asks HAProxy for all of them.
+/// Queries HAProxy for the certificates that it has loaded.
 ///
 /// # Errors
-/// Why it does not answer, or why the fleet's cannot be read.
+/// Fails if HAProxy does not respond or the fleet's secrets cannot be read.
 pub async fn served(renderer: &Renderer) -> Result<Vec<Served>, String> {
     let inspector = &renderer.inspector;
     let served = inspector.served_certificates().await;
     let served = served.map_err(|error| with_causes(&error))?;
     let secrets = renderer.fleet.secrets.open();
     let secrets = secrets.map_err(|error| with_causes(&error))?;
-    let all = served.into_iter().map(|certificate| {
-        let (name, is_fleets) = inspector.name_of_certificate(&certificate.file);
-        let chain = is_fleets.then(|| end_of_chain(&secrets, &name)).flatten();
-        read(certificate, (name, is_fleets), chain)
+    let certificates = served.into_iter().map(|certificate| {
+        let (name, is_managed) = inspector.name_of_certificate(&certificate.file);
+        let chain_expiry = is_managed.then(|| end_of_chain(&secrets, &name)).flatten();
+        read(certificate, (name, is_managed), chain_expiry)
     });
-    Ok(occupy(|| all.collect()))
+    Ok(occupy(|| certificates.collect()))
 }
 
 fn read(
     certificate: ServedCertificate,
-    (name, is_fleets): (String, bool),
-    chain: Option<Timestamp>,
+    (name, is_managed): (String, bool),
+    chain_expiry: Option<Timestamp>,
 ) -> Served {
-    let end = certificate.not_after.as_deref().and_then(time);
+    let expiry = certificate.not_after.as_deref().and_then(time);
     Served {
         name,
-        is_fleets,
+        is_fleets: is_managed,
         names: certificate.names,
         not_before: certificate.not_before.as_deref().and_then(time),
-        not_after: end.map(|end| chain.map_or(end, |chain| chain.min(end))),
+        not_after: expiry.map(|expiry| chain_expiry.map_or(expiry, |chain_expiry| chain_expiry.min(expiry))),
     }
 }
 
-/// When the first signer ends of the fleet's certificate `name`. A root that signed itself is there for nobody: clients have it, or
-/// do not believe in it.
+/// Returns the earliest expiry in the chain of the fleet's certificate `name`.
+///
+/// A self-signed root is ignored, because clients use the copy in their own trust store.
 fn end_of_chain(secrets: &Secrets, name: &str) -> Option<Timestamp> {
     let pem = secrets.get(&name.parse().ok()?)?;
     let bundle = Bundle::read([pem.expose()]).ok()?;
-    let chain = bundle.chain().iter().filter(|above| !above.is_self_issued);
-    chain.map(|above| above.not_after).min()
+    let chain = bundle.chain().iter().filter(|issuer| !issuer.is_self_issued);
+    chain.map(|issuer| issuer.not_after).min()
 }
 
-/// The time that OpenSSL writes as `Sep  2 21:20:13 2027 GMT`.
-fn time(words: &str) -> Option<Timestamp> {
-    let words: Vec<_> = words.split_whitespace().collect();
-    let time = DateTime::strptime("%b %d %H:%M:%S %Y GMT", words.join(" ")).ok()?;
+/// Parses a time in OpenSSL's format, such as `Sep  2 21:20:13 2027 GMT`.
+fn time(text: &str) -> Option<Timestamp> {
+    let fields: Vec<_> = text.split_whitespace().collect();
+    let time = DateTime::strptime("%b %d %H:%M:%S %Y GMT", fields.join(" ")).ok()?;
     let time = time.to_zoned(TimeZone::UTC).ok()?;
     Some(time.timestamp())
 }
 
-/// Those of `served` that have ended or end soon at `now`, and frontends of `spec` that have none for their names.
+/// Finds certificates that have expired or expire soon, and frontends of `spec` with hosts that no certificate covers.
 fn troubles(served: &[Served], spec: Option<&Spec>, now: Timestamp) -> TroubledCertificates {
-    let short = |name: &str| name.chars().take(MAX_NAME).collect::<String>();
-    let ending = served.iter().filter(|one| one.near() < Some(now));
+    let truncate = |name: &str| name.chars().take(MAX_NAME).collect::<String>();
+    let expiring = served.iter().filter(|certificate| certificate.near() < Some(now));
     let orders = spec.map_or(&[][..], |spec| &spec.certificates);
-    let ending = ending.filter_map(|one| {
-        let is_renewed = orders.iter().any(|order| order.name() == one.name);
+    let expiring = expiring.filter_map(|certificate| {
+        let is_renewed = orders.iter().any(|order| order.name() == certificate.name);
         Some(EndingCertificate {
-            name: short(&one.name),
-            is_fleets: one.is_fleets,
-            is_renewed: one.is_fleets && is_renewed,
-            not_after_ms: one.not_after?.as_millisecond(),
+            name: truncate(&certificate.name),
+            is_fleets: certificate.is_fleets,
+            is_renewed: certificate.is_fleets && is_renewed,
+            not_after_ms: certificate.not_after?.as_millisecond(),
         })
     });
-    let mut ending: Vec<_> = ending.collect();
-    ending.sort_by_key(|one| one.not_after_ms);
-    ending.truncate(REPORTED);
-    let nameless = spec.map(|spec| nameless(served, spec));
-    let mut nameless = nameless.unwrap_or_default();
-    nameless.truncate(REPORTED);
-    for host in nameless.iter_mut().flat_map(|one| &mut one.hosts) {
-        *host = short(host);
+    let mut expiring: Vec<_> = expiring.collect();
+    expiring.sort_by_key(|certificate| certificate.not_after_ms);
+    expiring.truncate(REPORTED);
+    let uncovered = spec.map(|spec| nameless(served, spec));
+    let mut uncovered = uncovered.unwrap_or_default();
+    uncovered.truncate(REPORTED);
+    for host in uncovered.iter_mut().flat_map(|frontend| &mut frontend.hosts) {
+        *host = truncate(host);
     }
-    TroubledCertificates { ending, nameless }
+    TroubledCertificates { ending: expiring, nameless: uncovered }
 }
 
-/// The frontends whose routes name hosts for which a bind has no certificate.
+/// Returns the frontends with a route whose host is not covered by the certificates of a TLS bind.
 fn nameless(served: &[Served], spec: &Spec) -> Vec<NamelessFrontend> {
     if spec.template.is_some() {
         return Vec::new();
     }
-    let found = spec.frontends.iter().filter_map(|frontend| {
+    let frontends = spec.frontends.iter().filter_map(|frontend| {
         let mut hosts = Vec::new();
         for tls in frontend.binds.iter().filter_map(|bind| bind.tls.as_ref()) {
-            let of = |name: &String| served.iter().filter(|one| one.is_of(name)).collect();
-            let own: Vec<Vec<&Served>> = tls.certificates.iter().map(of).collect();
-            if own.iter().any(Vec::is_empty) {
-                // HAProxy does not run this yet, or does not say.
+            let loaded_for = |name: &String| served.iter().filter(|certificate| certificate.is_of(name)).collect();
+            let bind_certificates: Vec<Vec<&Served>> = tls.certificates.iter().map(loaded_for).collect();
+            if bind_certificates.iter().any(Vec::is_empty) {
+                // HAProxy has not loaded this bind's certificates yet, or does not report them.
                 continue;
             }
             let routes = frontend.routes.iter();
-            let named = routes.filter_map(|route| route.host.as_ref());
-            // A certificate's addresses are not told.
-            let named = named.filter(|host| host.parse::<IpAddr>().is_err());
-            let lacking = named.filter(|host| !own.iter().flatten().any(|one| one.is_for(host)));
-            hosts.extend(lacking.cloned());
+            let route_hosts = routes.filter_map(|route| route.host.as_ref());
+            // HAProxy does not report a certificate's IP addresses.
+            let route_hosts = route_hosts.filter(|host| host.parse::<IpAddr>().is_err());
+            let uncovered = route_hosts.filter(|host| !bind_certificates.iter().flatten().any(|certificate| certificate.is_for(host)));
+            hosts.extend(uncovered.cloned());
         }
         hosts.sort_unstable();
         hosts.dedup();
@@ -190,10 +194,10 @@ fn nameless(served: &[Served], spec: &Spec) -> Vec<NamelessFrontend> {
             hosts,
         })
     });
-    found.collect()
+    frontends.collect()
 }
 
-/// Looks at the certificates of this node's HAProxy now and then, and after changes.
+/// Checks the certificates of the local HAProxy periodically and after changes.
 pub struct ServedLoop {
     renderer: Renderer,
     cluster: Cluster,
@@ -201,14 +205,14 @@ pub struct ServedLoop {
     secrets: watch::Receiver<Option<Arc<Document>>>,
     runs: Runs,
     looks: u32,
-    /// When the last look is long enough ago.
+    /// The earliest time at which a change may trigger the next check.
     rested: Instant,
     seen: ServedCertificates,
 }
 
 impl ServedLoop {
-    /// Creates the loop, which publishes its results in `seen`.
-    pub fn new(renderer: Renderer, seen: ServedCertificates) -> Self {
+    /// Creates the monitor, which publishes its results in `certificates`.
+    pub fn new(renderer: Renderer, certificates: ServedCertificates) -> Self {
         let cluster = renderer.fleet.cluster.clone();
         Self {
             renderer,
@@ -218,11 +222,11 @@ impl ServedLoop {
             runs: Runs::default(),
             looks: LOOKS,
             rested: Instant::now(),
-            seen,
+            seen: certificates,
         }
     }
 
-    /// The newest spec, where HAProxy runs it.
+    /// Finds problems with `served`. The newest spec is considered only if HAProxy runs it.
     fn troubles(&self, served: &[Served]) -> TroubledCertificates {
         let newest = self.renderer.fleet.specs.document();
         let newest = newest.filter(|newest| Some(newest.revision()) == self.runs.0);
@@ -236,9 +240,9 @@ impl Reconcile for ServedLoop {
     const NAME: &'static str = "certificates";
 
     async fn changed(&mut self) {
-        let known = self.runs;
+        let previous = self.runs;
         tokio::select! {
-            () = watch_for(&mut self.view, |view| runs(view) != known) => {}
+            () = watch_for(&mut self.view, |view| runs(view) != previous) => {}
             Ok(()) = self.secrets.changed() => {}
         }
         self.looks = LOOKS;
@@ -249,11 +253,11 @@ impl Reconcile for ServedLoop {
         self.runs = runs(&self.view.borrow_and_update());
         match served(&self.renderer).await {
             Ok(served) => {
-                let troubles = self.troubles(&served);
-                self.cluster.report(|report| report.served = troubles);
+                let problems = self.troubles(&served);
+                self.cluster.report(|report| report.served = problems);
                 self.seen.send_replace(served.into());
             }
-            // That HAProxy is silent others say. What it served it serves still, as far as anybody knows.
+            // An unresponsive HAProxy is reported elsewhere. Keep the last known certificates.
             Err(error) => tracing::debug!(error, "cannot query HAProxy for its certificates"),
         }
         self.rested = Instant::now() + REST;
@@ -286,26 +290,26 @@ mod tests {
     }
 
     #[test]
-    fn times_are_read_as_openssl_writes_them() {
-        let read = |text| time(text).map(|end| end.to_string());
+    fn parses_openssl_times() {
+        let parse = |text| time(text).map(|timestamp| timestamp.to_string());
         assert_eq!(
-            read("Sep  2 21:20:13 2027 GMT").as_deref(),
+            parse("Sep  2 21:20:13 2027 GMT").as_deref(),
             Some("2027-09-02T21:20:13Z")
         );
-        assert_eq!(read("Bad time value"), None);
+        assert_eq!(parse("Bad time value"), None);
     }
 
     #[test]
-    fn one_that_ends_within_three_weeks_is_in_trouble() {
+    fn expiry_within_three_weeks_is_reported() {
         let served = [certificate("a.pem", &[]), certificate("b.pem", &[])];
-        let ending = |now| troubles(&served, None, at(now).unwrap()).ending.len();
-        assert_eq!(ending("Dec  9 00:00:00 2027 GMT"), 0);
-        assert_eq!(ending("Dec 11 00:00:00 2027 GMT"), 2);
-        assert_eq!(ending("Jan 11 00:00:00 2028 GMT"), 2);
+        let expiring = |now| troubles(&served, None, at(now).unwrap()).ending.len();
+        assert_eq!(expiring("Dec  9 00:00:00 2027 GMT"), 0);
+        assert_eq!(expiring("Dec 11 00:00:00 2027 GMT"), 2);
+        assert_eq!(expiring("Jan 11 00:00:00 2028 GMT"), 2);
     }
 
     #[test]
-    fn names_of_routes_need_a_certificate_where_tls_ends() {
+    fn route_hosts_need_a_certificate_on_tls_binds() {
         let spec = "version: 1
 frontends:
 - name: web
@@ -321,21 +325,21 @@ frontends:
 backends: [{name: site, servers: [{name: s1, address: 192.0.2.1, port: 80}]}]
 ";
         let spec = load(spec).unwrap().spec;
-        let lacking = |served: &[Served]| {
-            let found = nameless(served, &spec).into_iter();
-            found.flat_map(|one| one.hosts).collect::<Vec<_>>()
+        let uncovered = |served: &[Served]| {
+            let frontends = nameless(served, &spec).into_iter();
+            frontends.flat_map(|frontend| frontend.hosts).collect::<Vec<_>>()
         };
         let shop = certificate("shop.pem", &["www.shop.example", "*.shop.example"]);
         let other = certificate("more/x.pem", &["x.other.example"]);
         assert_eq!(
-            lacking(&[shop.clone(), other.clone()]),
+            uncovered(&[shop.clone(), other.clone()]),
             ["a.b.shop.example"]
         );
-        let none = certificate("more/x.pem", &["www.example"]);
+        let unrelated = certificate("more/x.pem", &["www.example"]);
         assert_eq!(
-            lacking(&[shop.clone(), none]),
+            uncovered(&[shop.clone(), unrelated]),
             ["*.other.example", "a.b.shop.example"]
         );
-        assert_eq!(lacking(&[shop]), [""; 0], "the second certificate is not loaded yet");
+        assert_eq!(uncovered(&[shop]), [""; 0], "the second certificate is not loaded yet");
     }
 }

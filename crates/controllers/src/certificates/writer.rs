@@ -1,4 +1,4 @@
-//! Changes of the fleet's certificates, where this node leads.
+//! Validates and writes changes to the fleet's secrets on the leader.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -17,50 +17,44 @@ use hafleet_state::Content as _;
 use hafleet_state::{Author, Draft, Fleet, KeyChoice, Sealed, SealedBody, UpdateError, Written};
 use jiff::Timestamp;
 
-/// The longest comment that is made here, in characters: the names of some hundred nodes.
+/// The length limit of a generated revision comment, enough for about 100 node names.
 const MAX_COMMENT_CHARS: usize = 1_000;
 
-/// What becomes of a certificate.
+/// A change to one named secret: a certificate, an access key or the intermediate CA.
 #[derive(Debug)]
 pub(crate) enum CertificateChange {
-    /// It is this one from now on.
+    /// Adds or replaces a certificate.
     Put {
         /// Certificate, chain and key in any order.
         pem: Confidential,
-        /// Though it may have expired or not be valid yet.
+        /// Accepts a certificate that has expired or is not valid yet.
         allow_expired: bool,
     },
-    /// It is not a certificate but this access key.
     PutAccessKey(AccessKey),
-    /// It is the key of the fleet's issuer.
+    /// Stores the fleet's intermediate CA.
     PutIssuer {
         issuer: IssuerKey,
-        /// Also where the fleet has another.
+        /// Replaces an existing intermediate CA.
         replace: bool,
     },
-    /// The access key of that name is none any more.
     RemoveAccessKey,
-    /// The fleet has it no more.
+    /// Removes a certificate.
     Remove {
-        /// Though the spec uses it.
+        /// Removes the certificate even if the spec uses it.
         force: bool,
     },
 }
 
-/// Changes certificates. Cheap to clone.
+/// Writes certificates and other secrets. Cheap to clone.
 #[derive(Clone)]
 pub struct CertificateWriter {
-    /// The fleet that stores them.
     pub fleet: Fleet,
     /// Validates certificates, and finds the frontends that use them.
     pub renderer: Renderer,
 }
 
 impl CertificateWriter {
-    /// Changes the certificate `name`.
-    ///
-    /// # Errors
-    /// Why it is as it was.
+    /// Validates `change` and applies it to the secret `name`.
     pub(crate) async fn write(
         &self,
         name: &CertificateName,
@@ -68,16 +62,17 @@ impl CertificateWriter {
         intent: &Intent,
     ) -> Result<Written, Failure> {
         self.fleet.expect_leader()?;
-        let examined = self.examine(change).await?;
-        // An issuer is replaced when somebody has the old one, and with it the key that opens the secrets, and all that they say.
+        let bundle_to_put = self.examine(change).await?;
+        // An intermediate CA is replaced when it is compromised. The attacker then also has the key that encrypts the
+        // secrets.
         let key = match change {
             CertificateChange::PutIssuer { replace: true, .. } => KeyChoice::New,
             _ => KeyChoice::Same,
         };
-        let warnings = examined
+        let warnings = bundle_to_put
             .iter()
             .flat_map(|bundle| bundle.warnings(Timestamp::now()));
-        let warnings = warnings.map(|words| Finding::new("", words)).collect();
+        let warnings = warnings.map(|message| Finding::new("", message)).collect();
         let comment = match change {
             _ if !intent.comment.is_empty() => intent.comment.clone(),
             CertificateChange::Put { .. } => format!("put {name}"),
@@ -88,15 +83,14 @@ impl CertificateWriter {
         };
         let intent = Intent::new(intent.author.clone(), comment, intent.force);
         let written = self.edit(key, &intent, |secrets| {
-            self.change(secrets, (name, change), examined.as_ref())
+            self.change(secrets, (name, change), bundle_to_put.as_ref())
         });
         Ok(written.await?.with(warnings))
     }
 
-    /// Has `change`, which says whether it has changed anything, change the fleet's secrets. It may be asked more than once.
+    /// Applies `change` to the fleet's secrets and writes the result.
     ///
-    /// # Errors
-    /// Why they are as they were.
+    /// `change` returns whether it modified the secrets. It is called again if a concurrent write intervenes.
     pub(crate) async fn edit(
         &self,
         key: KeyChoice,
@@ -115,13 +109,13 @@ impl CertificateWriter {
             Ok(Some(Draft::new(body.text.as_str(), intent.comment.clone())))
         };
         let secrets = &self.fleet.secrets.replicated;
-        let (_lock, mut seen) = (secrets.lock().await, None);
+        let (_lock, mut latest) = (secrets.lock().await, None);
         let written = secrets.update(Author::of(intent), |current| {
-            seen = current;
-            ready(draft(seen.as_deref()))
+            latest = current;
+            ready(draft(latest.as_deref()))
         });
         let written = written.await?;
-        match (written, seen) {
+        match (written, latest) {
             (Some(written), _) => Ok(written.into()),
             (None, Some(current)) => {
                 Ok(Written::as_it_is(&self.fleet.cluster, &current, &intent.author).await)
@@ -133,7 +127,7 @@ impl CertificateWriter {
     /// Encrypts all secrets under a new key, and renews the key of the ACME account.
     pub(crate) async fn rotate_key(&self, intent: &Intent) -> Result<Written, Failure> {
         self.fleet.expect_leader()?;
-        let refused = |problem: &str| Failure::invalid("key", problem);
+        let invalid = |problem: &str| Failure::invalid("key", problem);
         let draft = |current: Option<Arc<Document>>| -> Result<Option<Draft>, Failure> {
             let Some(current) = current else {
                 return Ok(None);
@@ -142,7 +136,7 @@ impl CertificateWriter {
             renew_account(&mut secrets)?;
             let body = self.sealed(&secrets, Some(&current), KeyChoice::New)?;
             let key = body.key.as_ref().ok_or_else(|| {
-                refused(
+                invalid(
                     "a live node runs a version that cannot read encrypted secrets; upgrade it first",
                 )
             })?;
@@ -158,15 +152,16 @@ impl CertificateWriter {
         let _lock = secrets.lock().await;
         let written = secrets.update(Author::of(intent), |current| ready(draft(current)));
         written.await?.map(Written::from).ok_or_else(|| {
-            refused("the fleet has no certificates, so there is no key to rotate; `hafleet certificate \
+            invalid("the fleet has no certificates, so there is no key to rotate; `hafleet certificate \
                  put` creates the first key")
         })
     }
 
-    /// Gives the fleet `issuer`, unless it has one that `credentials` vouch for and `replace` does not say to take another.
+    /// Stores `issuer` as the fleet's intermediate CA. An existing one that `credentials` trust is kept unless
+    /// `replace` is set.
     ///
     /// # Errors
-    /// Why it is as it was: no authority stands behind the issuer, or a live agent would not know what it is.
+    /// Fails if no root CA of the fleet has signed `issuer`, or a live agent does not support intermediate CAs.
     pub async fn put_issuer(
         &self,
         issuer: &Issuer,
@@ -174,31 +169,29 @@ impl CertificateWriter {
         replace: bool,
         intent: &Intent,
     ) -> Result<Written, Failure> {
-        let refused = |problem: String| Failure::invalid("certificate_pem", problem);
+        let invalid = |problem: String| Failure::invalid("certificate_pem", problem);
         if !issuer.is_fleets() || !credentials.vouch_for_issuer(issuer) {
             let problem = "not signed by a root CA of this fleet as a fleet-wide intermediate CA, or revoked; \
                  create one with `hafleet pki intermediate`";
-            return Err(refused(problem.to_owned()));
+            return Err(invalid(problem.to_owned()));
         }
         self.fleet.expect_leader()?;
         self.fleet.require(Capability::IntermediateCa)?;
         let current = self.fleet.secrets.open().map_err(Failure::from)?;
         let current = current.issuer();
         let current = current.and_then(|key| Issuer::from_secret(credentials.fleet(), key).ok());
-        let is_good = current.is_some_and(|current| credentials.vouch_for_issuer(&current));
+        let is_trusted = current.is_some_and(|current| credentials.vouch_for_issuer(&current));
         let change = CertificateChange::PutIssuer {
             issuer: issuer.to_secret(),
-            replace: replace || !is_good,
+            replace: replace || !is_trusted,
         };
         let name = CertificateName::new(IssuerKey::NAME);
         let name = name.map_err(|error| Failure::Internal(error.to_string()))?;
         self.write(&name, &change, intent).await
     }
 
-    /// Everything about a new certificate that does not depend on the others: its parts, its time, and HAProxy's opinion.
-    ///
-    /// # Errors
-    /// Why it is no use.
+    /// Checks a new certificate's bundle and validity period, and validates it with HAProxy. Returns `None` for other
+    /// changes.
     pub(crate) async fn examine(
         &self,
         change: &CertificateChange,
@@ -206,31 +199,31 @@ impl CertificateWriter {
         let CertificateChange::Put { pem, allow_expired } = change else {
             return Ok(None);
         };
-        let refused = |problem: String| Failure::invalid("pem", problem);
-        let bundle = Bundle::read([pem.expose()]).map_err(|error| refused(error.to_string()))?;
+        let invalid = |problem: String| Failure::invalid("pem", problem);
+        let bundle = Bundle::read([pem.expose()]).map_err(|error| invalid(error.to_string()))?;
         if !allow_expired {
-            let timely = bundle.check_time(Timestamp::now());
-            timely.map_err(|error| {
-                refused(format!("{error}. Use --allow-expired to store it anyway"))
+            let validity = bundle.check_time(Timestamp::now());
+            validity.map_err(|error| {
+                invalid(format!("{error}. Use --allow-expired to store it anyway"))
             })?;
         }
         let inspector = &self.renderer.inspector;
         match inspector.check_certificate(bundle.pem()).await {
-            // A witness has nobody to ask; what the bundle itself tells was checked.
+            // A witness has no HAProxy, so the checks of the bundle have to suffice.
             Ok(()) | Err(CheckError::Tool(ToolError::Absent)) => Ok(Some(bundle)),
-            Err(CheckError::Invalid(findings)) => Err(refused(findings.to_string())),
+            Err(CheckError::Invalid(diagnostics)) => Err(invalid(diagnostics.to_string())),
             Err(error) => Err(Failure::Internal(with_causes(&error))),
         }
     }
 
-    /// Makes the change to `secrets`; whether anything is different now.
+    /// Applies the change to `secrets`, and returns whether they were modified.
     fn change(
         &self,
         secrets: &mut Secrets,
         (name, change): (&CertificateName, &CertificateChange),
-        examined: Option<&Bundle>,
+        validated: Option<&Bundle>,
     ) -> Result<bool, Failure> {
-        Ok(match (change, examined) {
+        Ok(match (change, validated) {
             (CertificateChange::Remove { force }, _) => {
                 if !secrets.remove(name) {
                     return Err(Failure::UnknownCertificate(name.clone()));
@@ -256,21 +249,21 @@ impl CertificateWriter {
                 ));
             }
             (CertificateChange::Put { .. }, Some(bundle)) => {
-                let put = secrets.put(name.clone(), bundle.pem().clone());
-                put.map_err(|error| Failure::invalid("pem", error.to_string()))?
+                let result = secrets.put(name.clone(), bundle.pem().clone());
+                result.map_err(|error| Failure::invalid("pem", error.to_string()))?
             }
             (CertificateChange::Put { .. }, None) => false,
             (CertificateChange::PutAccessKey(key), _) => {
-                let put = secrets.put_access_key(name.clone(), key.clone());
-                put.map_err(|error| Failure::invalid("access_key_id", error.to_string()))?
+                let result = secrets.put_access_key(name.clone(), key.clone());
+                result.map_err(|error| Failure::invalid("access_key_id", error.to_string()))?
             }
             (CertificateChange::PutIssuer { issuer, replace }, _) => {
-                let is_wanted = *replace || secrets.issuer().is_none();
-                let put = is_wanted.then(|| secrets.put_issuer(issuer.clone()));
-                let put = put
+                let should_store = *replace || secrets.issuer().is_none();
+                let result = should_store.then(|| secrets.put_issuer(issuer.clone()));
+                let result = result
                     .transpose()
                     .map_err(|error| Failure::invalid("certificate_pem", error.to_string()))?;
-                put.unwrap_or(false)
+                result.unwrap_or(false)
             }
             (CertificateChange::RemoveAccessKey, _) => {
                 if !secrets.remove_access_key(name) {
@@ -284,7 +277,7 @@ impl CertificateWriter {
         })
     }
 
-    /// Whether the spec orders the certificate `name`, and the fleet has got it.
+    /// Returns whether the spec orders the certificate `name` and an ACME CA has already issued it.
     fn is_renewed(&self, secrets: &Secrets, name: &CertificateName) -> bool {
         let mut accounts = secrets.acme().into_iter();
         let is_issued = accounts.any(|account| account.issued.contains_key(name));
@@ -304,8 +297,8 @@ impl CertificateWriter {
     }
 }
 
-/// What uses certificates in the current spec, in one that is being tried and in services that were found, as far as this node can
-/// tell.
+/// Finds references to certificates in the current spec, a rollout's candidate and discovered services, as this node
+/// renders them.
 pub(crate) struct Uses(Vec<RenderedSpec>);
 
 impl Uses {
@@ -313,10 +306,11 @@ impl Uses {
         Self(renderer.all_current().collect())
     }
 
-    /// The frontends whose binds name the certificate, and else the text of the spec that does.
+    /// Returns the frontends whose binds list the certificate. If there are none, names the template or raw text that
+    /// references it.
     pub(crate) fn of_certificate(&self, name: &CertificateName) -> Vec<String> {
         let mut users = Vec::new();
-        for user in self.0.iter().flat_map(|one| users_in(one, name)) {
+        for user in self.0.iter().flat_map(|rendered| users_in(rendered, name)) {
             if !users.contains(&user) {
                 users.push(user);
             }
@@ -326,14 +320,14 @@ impl Uses {
 }
 
 fn users_in(current: &RenderedSpec, name: &CertificateName) -> Vec<String> {
-    let names_it = |frontend: &&Frontend| {
+    let lists_certificate = |frontend: &&Frontend| {
         let tls = frontend.binds.iter().filter_map(|bind| bind.tls.as_ref());
         tls.flat_map(|tls| &tls.certificates)
             .any(|certificate| certificate == name.as_str())
     };
-    // Binds are a template's material; what it makes of them is what counts.
+    // With a template, binds are only its input. Only the rendered configuration counts.
     let is_template = current.spec.template.is_some();
-    let frontends = current.spec.frontends.iter().filter(names_it);
+    let frontends = current.spec.frontends.iter().filter(lists_certificate);
     let frontends = frontends.filter(|_| !is_template);
     let mut users: Vec<_> = frontends.map(|frontend| frontend.name.clone()).collect();
     let mut held = current.rendered().certificates().iter();
@@ -344,13 +338,13 @@ fn users_in(current: &RenderedSpec, name: &CertificateName) -> Vec<String> {
     users
 }
 
-/// Gives the fleet another key for issuers of certificates, if it has one. The loop that orders tells them.
+/// Replaces the ACME account key, if there is one. The ACME controller then performs the rollover at each CA.
 fn renew_account(secrets: &mut Secrets) -> Result<(), Failure> {
     let Some(mut account) = secrets.acme().cloned() else {
         return Ok(());
     };
     account.take_key(new_account().map_err(|error| Failure::Internal(error.words))?);
-    let put = secrets.put_acme(account);
-    put.map_err(|error| Failure::Internal(error.to_string()))?;
+    let result = secrets.put_acme(account);
+    result.map_err(|error| Failure::Internal(error.to_string()))?;
     Ok(())
 }

@@ -1,7 +1,9 @@
-//! Rate limits that count over the fleet: each second an agent tells the leader which clients its HAProxy has counted, and its HAProxy
-//! what the others have.
+//! Synchronizes the counters of fleet-wide rate limits.
 //!
-//! HAProxy forgets the others' counts after seconds. So without a leader, or without agents, each load balancer counts alone.
+//! Every second, each agent sends its HAProxy's per-client counts to the leader, and gives HAProxy the sum of the other
+//! nodes' counts.
+//! HAProxy expires those within seconds, so without a leader or an agent each load balancer enforces the limit on its
+//! own traffic.
 
 use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
@@ -17,27 +19,27 @@ use hafleet_state::{Activation, Outcome, Pace, Peer, Reconcile};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Counts go to the leader and back at this pace.
+/// The interval at which counts are exchanged with the leader.
 pub const PACE: Pace = Pace::every_ms(1_000).backoff_ms(1_000, 5_000);
 
-/// What a node counted before is nothing that counts now.
+/// The leader discards a node's counts after this time.
 const STALE: Duration = Duration::from_secs(3);
 
-/// Clients by the limit for which they are counted, which goes by the name of its table.
+/// Per-client request counts, keyed by the stick table name of the rate limit.
 pub(crate) type Counted = BTreeMap<String, Clients>;
 
-/// What each node has counted lately, as the leader knows it. Cheap to clone; all clones are one.
+/// The latest counts that the leader has received from each node. Clones share the same state.
 #[derive(Clone, Default)]
 pub struct Counts(Arc<Mutex<BTreeMap<NodeId, (Instant, Counted)>>>);
 
 impl Counts {
-    /// Takes what `node` has counted, and returns what all others have, added up.
-    pub(crate) fn exchange(&self, node: NodeId, counted: Counted, now: Instant) -> Counted {
-        let mut known = self.0.lock();
-        known.retain(|_, (at, _)| now.saturating_duration_since(*at) < STALE);
+    /// Records the counts of `node`, and returns the sum of the other nodes' counts.
+    pub(crate) fn exchange(&self, node: NodeId, counts: Counted, now: Instant) -> Counted {
+        let mut by_node = self.0.lock();
+        by_node.retain(|_, (at, _)| now.saturating_duration_since(*at) < STALE);
         let mut others = Counted::new();
-        for (_, (_, counted)) in known.iter().filter(|(other, _)| **other != node) {
-            for (limit, clients) in counted {
+        for (_, (_, counts)) in by_node.iter().filter(|(other, _)| **other != node) {
+            for (limit, clients) in counts {
                 let sums = others.entry(limit.clone()).or_default();
                 for (client, count) in clients {
                     let sum = sums.entry(*client).or_default();
@@ -45,8 +47,8 @@ impl Counts {
                 }
             }
         }
-        known.insert(node, (now, counted));
-        drop(known);
+        by_node.insert(node, (now, counts));
+        drop(by_node);
         let others = others.into_iter();
         others
             .map(|(limit, clients)| (limit, keep_most(clients)))
@@ -56,7 +58,7 @@ impl Counts {
 
 /// Exchanges the counters of the local HAProxy with the leader.
 pub struct RateLimitController {
-    /// The fleet, and the local HAProxy.
+    /// Provides access to the fleet and the local HAProxy.
     pub renderer: Renderer,
     /// The counters that this node collects while it leads.
     pub counts: Counts,
@@ -65,27 +67,27 @@ pub struct RateLimitController {
 impl RateLimitController {
     async fn exchange(&self, rates: &[SharedRate], leader: &NodeId) -> Result<(), String> {
         let (fleet, inspector) = (&self.renderer.fleet, &self.renderer.inspector);
-        let among = self.renderer.shared_limits.among();
-        let mut counted = Counted::new();
+        let node_count = self.renderer.shared_limits.among();
+        let mut local = Counted::new();
         for rate in rates {
-            let clients = inspector.clients(rate, among).await;
+            let clients = inspector.clients(rate, node_count).await;
             let clients = clients.map_err(|error| with_causes(&error))?;
-            counted.insert(rate.table.clone(), clients);
+            local.insert(rate.table.clone(), clients);
         }
         let others = match *leader == fleet.node {
             true => {
                 let node = fleet.node.clone();
-                self.counts.exchange(node, counted, Instant::now())
+                self.counts.exchange(node, local, Instant::now())
             }
             false => {
-                let others = Peer::share_counts(&fleet.cluster, leader, to_messages(counted));
+                let others = Peer::share_counts(&fleet.cluster, leader, to_messages(local));
                 from_messages(others.await?)?
             }
         };
         for rate in rates {
             if let Some(clients) = others.get(&rate.table) {
-                let told = inspector.tell_clients(rate, clients).await;
-                told.map_err(|error| with_causes(&error))?;
+                let result = inspector.tell_clients(rate, clients).await;
+                result.map_err(|error| with_causes(&error))?;
             }
         }
         Ok(())
@@ -113,36 +115,35 @@ impl Reconcile for RateLimitController {
     }
 }
 
-/// `counted` as it is sent.
-pub(crate) fn to_messages(counted: Counted) -> Vec<v1::CountedClients> {
-    let said = |(limit, clients): (String, Clients)| v1::CountedClients {
+pub(crate) fn to_messages(counts: Counted) -> Vec<v1::CountedClients> {
+    let to_message = |(limit, clients): (String, Clients)| v1::CountedClients {
         limit,
         clients: clients
             .into_iter()
             .map(|(client, count)| (client.to_string(), count))
             .collect(),
     };
-    counted.into_iter().map(said).collect()
+    counts.into_iter().map(to_message).collect()
 }
 
-/// What another agent has said.
+/// Parses the counts that another agent has sent.
 ///
 /// # Errors
-/// What is no address.
+/// Fails if a client is not an IPv6 or IPv4-mapped address.
 pub(crate) fn from_messages(limits: Vec<v1::CountedClients>) -> Result<Counted, String> {
-    let read = |said: v1::CountedClients| {
-        let clients = said.clients.into_iter().map(|(client, count)| {
+    let parse = |message: v1::CountedClients| {
+        let clients = message.clients.into_iter().map(|(client, count)| {
             let client: Result<Ipv6Addr, _> = client.parse();
             client
                 .map(|client| (client, count))
                 .map_err(|error| error.to_string())
         });
         Ok((
-            said.limit,
+            message.limit,
             keep_most(clients.collect::<Result<_, String>>()?),
         ))
     };
-    limits.into_iter().map(read).collect()
+    limits.into_iter().map(parse).collect()
 }
 
 #[cfg(test)]
@@ -150,13 +151,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_node_learns_what_the_others_have_counted_lately() {
+    fn exchange_returns_recent_counts_of_other_nodes() {
         let (counts, start) = (Counts::default(), Instant::now());
         let exchange = |node: &str, count: u32, seconds: u64| {
             let client = "::ffff:192.0.2.7".parse().unwrap();
-            let counted = [("web:limit:0".to_owned(), [(client, count)].into())];
+            let local = [("web:limit:0".to_owned(), [(client, count)].into())];
             let at = start + Duration::from_secs(seconds);
-            let others = counts.exchange(node.parse().unwrap(), counted.into(), at);
+            let others = counts.exchange(node.parse().unwrap(), local.into(), at);
             others.values().flat_map(Clients::values).sum::<u32>()
         };
         assert_eq!(exchange("n1", 100, 0), 0);

@@ -1,4 +1,4 @@
-//! Clients that load balancers have counted for rate limits of the whole fleet: the leader adds them up.
+//! The RPC through which the leader aggregates the counters of fleet-wide rate limits.
 
 use hafleet_api::call::{Answer, calling_node};
 use hafleet_api::{Failure, v1};
@@ -9,7 +9,7 @@ use tonic::{Request, Response};
 use super::controller::Counts;
 use super::controller::{from_messages, to_messages};
 
-/// Handles `ShareCounts`.
+/// Records the calling node's counts, and responds with the sum of the other nodes' counts.
 pub async fn share(
     fleet: &Fleet,
     counts: &Counts,
@@ -17,9 +17,9 @@ pub async fn share(
 ) -> Answer<v1::ShareCountsResponse> {
     let node = calling_node(&request)?;
     fleet.expect_leader()?;
-    let counted = from_messages(request.into_inner().limits)
+    let received = from_messages(request.into_inner().limits)
         .map_err(|problem| Failure::invalid("limits", problem))?;
-    let others = counts.exchange(node, counted, Instant::now());
+    let others = counts.exchange(node, received, Instant::now());
     Ok(Response::new(v1::ShareCountsResponse {
         limits: to_messages(others),
     }))
