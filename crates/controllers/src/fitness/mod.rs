@@ -149,7 +149,7 @@ impl Machine {
     async fn inability(&mut self) -> Option<Inability> {
         let mut look = self.looking.take().unwrap_or_else(|| {
             let data = self.data.clone();
-            #[expect(clippy::disallowed_methods, reason = "one at a time")]
+            #[expect(clippy::disallowed_methods, reason = "at most one check runs at a time")]
             tokio::task::spawn_blocking(move || no_room(&data).or_else(|| no_descriptors(&data)))
         });
         match tokio::time::timeout(DISK_PATIENCE, &mut look).await {
@@ -157,7 +157,7 @@ impl Machine {
             Err(_) => {
                 self.looking = Some(look);
                 Some(Inability::Hanging(format!(
-                    "the disk of {} does not answer",
+                    "the disk that holds {} is not responding",
                     self.data.display()
                 )))
             }
@@ -169,7 +169,7 @@ impl Machine {
         let facts = self.credentials.facts();
         (now < facts.not_before || now > facts.not_after).then(|| {
             Inability::Refused(format!(
-                "by the clock of this machine, which shows {now}, its own certificate is not valid: it is from {} to {}",
+                "this node's certificate is not valid at the system time {now}: it is valid from {} to {}",
                 facts.not_before, facts.not_after
             ))
         })
@@ -186,7 +186,7 @@ fn no_room(data: &Path) -> Option<Inability> {
     });
     let reason = taken.err()?;
     Some(Inability::Refused(format!(
-        "nothing can be written in {}: {reason}; make room there, or mend it",
+        "cannot write to {}: {reason}; free disk space or repair the file system",
         data.display()
     )))
 }
@@ -200,7 +200,7 @@ fn no_descriptors(data: &Path) -> Option<Inability> {
     });
     let reason = opened.err()?;
     Some(Inability::Refused(format!(
-        "fewer than {FREE_DESCRIPTORS} more files can be opened: {reason} (LimitNOFILE= of the agent's unit)"
+        "fewer than {FREE_DESCRIPTORS} file descriptors are available: {reason}; raise LimitNOFILE= in the agent's unit"
     )))
 }
 
@@ -242,7 +242,7 @@ impl Reconcile for FitnessLoop {
         if unfit != self.published {
             match &unfit {
                 Some(reason) => tracing::warn!(reason, "this node is unfit to lead"),
-                None => tracing::info!("this node may lead again"),
+                None => tracing::info!("this node is fit to lead again"),
             }
             self.published.clone_from(&unfit);
             self.cluster.report(|report| report.unfit = unfit);
@@ -250,7 +250,7 @@ impl Reconcile for FitnessLoop {
         match self.rule.due() {
             Some(until) if until > now => Outcome::Deferred {
                 until,
-                reason: "this node has been unable to do a leader's work, or is about to be tried again",
+                reason: "waiting for the grace period or the hold of a failed leader job to end",
             },
             _ => Outcome::Done,
         }

@@ -50,7 +50,7 @@ fn a_leader_that_is_refused_yields_and_stays_unfit_for_a_while() {
     assert_eq!(world.at(3).as_deref(), Some("no credentials"));
     world.standing.leads = false;
     world.inabilities.clear();
-    assert!(world.at(4).is_some(), "it is asked nothing any more");
+    assert!(world.at(4).is_some(), "the hold outlasts the fault");
     assert!(world.at(602).is_some());
     assert_eq!(world.at(603), None);
 }
@@ -97,7 +97,7 @@ fn when_the_others_go_an_unfit_node_leads_after_all_and_is_given_its_time_again(
     assert_eq!(
         world.at(7),
         None,
-        "two that became fit at once do not yield to each other at once"
+        "two nodes that become fit together must not both step down immediately"
     );
     assert!(world.at(8).is_some());
 }
@@ -126,12 +126,12 @@ fn each_yield_lasts_twice_as_long_until_all_was_well() {
 fn one_that_does_not_lead_is_unfit_while_its_store_fails_and_no_longer() {
     let mut world = World::refused();
     world.standing.leads = false;
-    assert_eq!(world.at(0), None, "others publish");
+    assert_eq!(world.at(0), None, "a follower needs no access to zones");
     let failed = Inability::Refused("read-only".into());
     world.inabilities = [(Job::Storage, failed)].into();
     assert_eq!(world.at(1).as_deref(), Some("read-only"));
     world.standing.is_another_fit = false;
-    assert_eq!(world.at(2), None, "somebody has to lead");
+    assert_eq!(world.at(2), None, "the fleet needs a leader");
     world.standing.is_another_fit = true;
     assert!(world.at(3).is_some());
     world.inabilities.clear();

@@ -31,7 +31,7 @@ fn where_nothing_can_be_written_is_named() {
     assert_eq!(no_room(directory.path()), None);
     let gone = directory.path().join("gone");
     let Some(Inability::Refused(reason)) = no_room(&gone) else {
-        panic!("a directory that is not there has room");
+        panic!("the disk check passed for a missing directory");
     };
     assert!(reason.contains(gone.to_str().unwrap()), "{reason}");
 }
@@ -44,7 +44,7 @@ fn a_clock_by_which_the_own_certificate_is_not_valid_is_named() {
     let day = Duration::from_secs(86_400);
     for wrong in [now - day, now + day * 800] {
         let Some(Inability::Refused(reason)) = machine.out_of_time(wrong) else {
-            panic!("{wrong} is within the certificate's time");
+            panic!("{wrong} is within the certificate's validity period");
         };
         assert!(reason.contains(&wrong.to_string()), "{reason}");
     }

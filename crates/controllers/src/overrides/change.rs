@@ -208,7 +208,8 @@ fn two_ends(path: &ServerPath, other: &str) -> Failure {
     Failure::invalid(
         "lasting",
         format!(
-            "{path} has {other} by hand too, and both end together: leave the time out, or take {other} back first"
+            "{path} also has the override {other}, and both share one expiry time; omit the \
+             duration, or clear {other} first"
         ),
     )
 }
@@ -225,7 +226,7 @@ fn unknown_node(node: &NodeId, known: &Known) -> Failure {
     let names = offer(node.as_str(), names);
     Failure::invalid(
         "node_id",
-        format!("there is no node {node}; there are {names}"),
+        format!("there is no node {node}; known nodes: {names}"),
     )
 }
 
@@ -235,15 +236,15 @@ fn unknown_conflict(kind: DocumentKind, revision: Revision, known: &Known) -> Fa
         .map(|(_, stamp)| stamp.revision.to_string())
         .collect();
     let words = match revisions.is_empty() {
-        true => "there are none".to_owned(),
+        true => "there are no conflicts".to_owned(),
         false => format!(
-            "there are {}",
+            "known conflicts: {}",
             offer(&revision.to_string(), revisions.iter().map(String::as_str))
         ),
     };
     Failure::invalid(
         "revision",
-        format!("{revision} is no conflict of {kind}; {words}"),
+        format!("{revision} is not a conflicting revision of {kind}; {words}"),
     )
 }
 
@@ -271,7 +272,7 @@ fn expect_weight_is_ours(
     Err(Failure::invalid(
         "server",
         format!(
-            "{path} stands in raw text or a template, which gives it its weight: change it there"
+            "{path} is defined in raw text or a template; change its weight there"
         ),
     ))
 }

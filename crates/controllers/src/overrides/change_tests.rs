@@ -95,8 +95,8 @@ fn only_the_dead_are_forgotten_and_only_once() {
     assert!(matches!(live, Failure::NodeLive(_)), "{live}");
     let unknown = after(&Overrides::default(), &forget("n3")).unwrap_err();
     assert!(
-        unknown.to_string().contains("there are n2, n1")
-            || unknown.to_string().contains("there are n1, n2"),
+        unknown.to_string().contains("known nodes: n2, n1")
+            || unknown.to_string().contains("known nodes: n1, n2"),
         "{unknown}"
     );
 }
@@ -136,7 +136,7 @@ fn a_conflict_is_dismissed_once_and_only_if_it_is_one() {
     assert_eq!(dismissal.unwrap().provenance.comment, "not needed");
     assert!(after(&rewritten.overrides, &dismiss(7)).unwrap().is_none());
     let none = after(&Overrides::default(), &dismiss(8)).unwrap_err();
-    assert!(none.to_string().contains("there are 3.7"), "{none}");
+    assert!(none.to_string().contains("known conflicts: 3.7"), "{none}");
 }
 
 /// Overrides in which `name` drains until `until_ms`.
@@ -182,7 +182,7 @@ fn what_is_not_there_is_refused_unless_it_was() {
         lasting: None,
     };
     let words = after(&Overrides::default(), &write(drain, "")).unwrap_err();
-    assert!(words.to_string().contains("there are n1, n2"), "{words}");
+    assert!(words.to_string().contains("known nodes: n1, n2"), "{words}");
     let ready = state("app/s1", AdminState::Ready, None);
     assert!(after(&Overrides::default(), &ready).is_err());
     let gone = after(&draining("app/s1", None), &ready).unwrap().unwrap();

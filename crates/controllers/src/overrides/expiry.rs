@@ -106,7 +106,7 @@ impl LeaderTask for ExpiryController {
                 Outcome::Done
             }
             Err(UpdateError::Write(WriteError::NotLeader { .. } | WriteError::Overtaken)) => {
-                Outcome::Inert("another node has begun to lead")
+                Outcome::Inert("another node became the leader")
             }
             Err(error) => Outcome::Failed(with_causes(&error)),
         }

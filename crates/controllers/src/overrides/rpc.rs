@@ -145,8 +145,8 @@ pub(crate) async fn write_override(
         OverrideChange::Forget { .. } | OverrideChange::Leave { .. }
     );
     if changes_who_counts && !intent.force && !overrides.is_settled(&intent.author).await {
-        let words = "no majority is known to have the last change by hand yet, and who counts changes one at a time; \
-                     nothing was written, try again";
+        let words = "membership changes one node at a time, and a quorum has not yet confirmed the previous \
+             override; nothing was written, try again";
         return Err(Failure::TimedOut(words.to_owned()).into());
     }
     let known = Known {

@@ -104,14 +104,14 @@ impl KnownServers {
             let offer = offer(backend, self.all.keys().map(String::as_str));
             return Some(match offer.as_str() {
                 "" => format!(
-                    "there is no backend {backend} with servers; those of `server-template` lines are not known"
+                    "there is no backend {backend} with servers; servers from `server-template` lines are not supported"
                 ),
-                names => format!("there is no backend {backend} with servers; there are {names}"),
+                names => format!("there is no backend {backend} with servers; known backends: {names}"),
             });
         };
         let names = offer(server, servers.iter().map(String::as_str));
         let is_there = servers.contains(server);
-        (!is_there).then(|| format!("backend {backend} has no server {server}; it has {names}"))
+        (!is_there).then(|| format!("backend {backend} has no server {server}; its servers are {names}"))
     }
 }
 
@@ -141,10 +141,10 @@ mod tests {
         let lack = |path: &str| known().lack_of(&path.parse().unwrap());
         assert_eq!(lack("shop/web3"), None);
         let words = lack("shop/web33").unwrap();
-        assert!(words.contains("it has web3, "), "{words}");
+        assert!(words.contains("its servers are web3, "), "{words}");
         assert!(words.contains("and 3 more"), "{words}");
         let words = lack("shp/web3").unwrap();
-        assert!(words.contains("no backend shp") && words.contains("there are shop"));
+        assert!(words.contains("no backend shp") && words.contains("known backends: shop"));
         let words = KnownServers::default().lack_of(&"a/b".parse().unwrap());
         assert!(words.unwrap().contains("server-template"));
     }
