@@ -37,8 +37,8 @@ impl FeatureCheck {
 
     fn check(&self) -> Option<String> {
         let mut loaded = active_specs(&self.fleet);
-        let findings = loaded.find_map(|loaded| self.features.check(&loaded).err())?;
-        let first = findings.0.first()?;
+        let diagnostics = loaded.find_map(|loaded| self.features.check(&loaded).err())?;
+        let first = diagnostics.0.first()?;
         Some(format!("the spec {}", first.message))
     }
 }

@@ -1,8 +1,9 @@
-//! Whether this node can do what only a leader does: publish in DNS, ask EC2, write what is new to its disk, and tell a
-//! valid certificate from one that has expired.
+//! Decides whether this node is fit to lead. A leader must be able to publish DNS records, query EC2, write to its
+//! disk, and check the validity period of certificates.
 //!
-//! A leader that cannot do its work hands over by reporting itself as unfit, but only to a node that can do better: a leader that
-//! cannot publish is better than none. The exception is a binary that lacks a feature which the spec needs: it never leads.
+//! A leader that cannot do its work steps down by reporting itself as unfit, but only if another node can do better: a
+//! leader that cannot publish is better than none. The exception is a binary that lacks a feature which the spec needs:
+//! it never leads.
 
 pub mod features;
 pub mod resources;
@@ -27,16 +28,16 @@ use features::FeatureCheck;
 use resources::{RequiredResources, Resource, ResourceKind};
 use rule::{Inability, Job, Rule};
 
-/// What the jobs say and what the view shows is seen as it comes.
+/// Reports from leader tasks and view changes wake the loop. The timer repeats the checks of the machine.
 pub const PACE: Pace = Pace::every_ms(3_000).backoff_ms(1_000, 5_000);
 
-/// The room that an agent needs on its disk: for a configuration to check, and for what the store grows by.
+/// The free disk space that an agent needs to validate a configuration and to grow the store.
 pub const ROOM_BYTES: usize = 64 * 1024;
 
-/// How many files a leader can open at once beside those that are open: a check of a configuration takes some.
+/// The number of spare file descriptors that a leader needs, for example to validate a configuration.
 const FREE_DESCRIPTORS: usize = 16;
 
-/// Where the leader's jobs say what they cannot do. Cheap to clone; all clones are one.
+/// The handle through which leader tasks report the jobs that they cannot do. Clones share the same state.
 #[derive(Clone, Default)]
 pub struct Fitness {
     pub(crate) inabilities: Arc<watch::Sender<BTreeMap<Job, Inability>>>,
@@ -59,7 +60,7 @@ impl Fitness {
 
     fn set(&self, job: &Job, inability: Option<Inability>) {
         self.replace(
-            |known| known == job,
+            |existing| existing == job,
             inability.map(|inability| (job.clone(), inability)),
         );
     }
@@ -69,16 +70,16 @@ impl Fitness {
         is_replaced: impl Fn(&Job) -> bool,
         new: impl IntoIterator<Item = (Job, Inability)>,
     ) {
-        self.inabilities.send_if_modified(|known| {
-            let before = known.clone();
-            known.retain(|job, _| !is_replaced(job));
-            known.extend(new);
-            *known != before
+        self.inabilities.send_if_modified(|current| {
+            let before = current.clone();
+            current.retain(|job, _| !is_replaced(job));
+            current.extend(new);
+            *current != before
         });
     }
 }
 
-/// Has this node say that it is unfit to lead, and take it back.
+/// The control loop that sets and clears `NodeReport::unfit`.
 pub struct FitnessLoop {
     cluster: Cluster,
     view: watch::Receiver<Arc<View>>,
@@ -114,7 +115,7 @@ impl FitnessLoop {
     }
 }
 
-/// Whether this node leads, and whether another could.
+/// Returns whether this node is the leader, and whether another node could be.
 fn standing(view: &View) -> rule::Standing {
     let others = view.members.iter().filter(|member| !member.is_self);
     let mut fit =
@@ -125,37 +126,38 @@ fn standing(view: &View) -> rule::Standing {
     }
 }
 
-/// What this node has found wrong with its disk, without writing to it.
+/// Returns the disk condition that this node already reports, without writing to the disk.
 fn disk_trouble(view: &View) -> Option<String> {
-    let troubles = &view.own()?.report.troubles;
-    troubles.get(&MachineTrouble::Disk).cloned()
+    let conditions = &view.own()?.report.troubles;
+    conditions.get(&MachineTrouble::Disk).cloned()
 }
 
-/// What a leader needs of its machine.
+/// Checks the local resources that a leader needs: disk, file descriptors and clock.
 pub struct Machine {
-    /// Where the agent's files are.
+    /// The agent's data directory.
     pub data: PathBuf,
-    /// This node's own.
+    /// This node's certificate and key.
     pub credentials: Arc<Credentials>,
-    /// A look at the disk that has not come back.
+    /// A disk check that timed out and is still running.
     pub looking: Option<JoinHandle<Option<Inability>>>,
 }
 
-/// For how long a disk may keep a leader waiting.
+/// How long a disk check may take before the disk counts as hung.
 const DISK_PATIENCE: Duration = Duration::from_secs(2);
 
 impl Machine {
-    /// Why a leader's files cannot be written or opened here. A disk that hangs is waited for elsewhere, and asked once.
+    /// Checks that files can be written and opened. The check runs on a blocking thread, and a hung check is awaited
+    /// again instead of being repeated.
     async fn inability(&mut self) -> Option<Inability> {
-        let mut look = self.looking.take().unwrap_or_else(|| {
-            let data = self.data.clone();
+        let mut check = self.looking.take().unwrap_or_else(|| {
+            let data_dir = self.data.clone();
             #[expect(clippy::disallowed_methods, reason = "at most one check runs at a time")]
-            tokio::task::spawn_blocking(move || no_room(&data).or_else(|| no_descriptors(&data)))
+            tokio::task::spawn_blocking(move || no_room(&data_dir).or_else(|| no_descriptors(&data_dir)))
         });
-        match tokio::time::timeout(DISK_PATIENCE, &mut look).await {
-            Ok(found) => found.ok().flatten(),
+        match tokio::time::timeout(DISK_PATIENCE, &mut check).await {
+            Ok(result) => result.ok().flatten(),
             Err(_) => {
-                self.looking = Some(look);
+                self.looking = Some(check);
                 Some(Inability::Hanging(format!(
                     "the disk that holds {} is not responding",
                     self.data.display()
@@ -164,7 +166,8 @@ impl Machine {
         }
     }
 
-    /// Why others are refused by the time that it is here: by a clock that is wrong, for whoever's certificate is good.
+    /// Checks that this node's certificate is valid at `now`. If it is not, the clock may be wrong, and the node would
+    /// reject valid certificates of its callers.
     fn out_of_time(&self, now: Timestamp) -> Option<Inability> {
         let facts = self.credentials.facts();
         (now < facts.not_before || now > facts.not_after).then(|| {
@@ -176,27 +179,27 @@ impl Machine {
     }
 }
 
-/// Why there is no room for its files, found out by taking some. A write that fails says it too late: somebody's
-/// write was refused then.
-fn no_room(data: &Path) -> Option<Inability> {
-    let taken = tempfile::tempfile_in(data).and_then(|mut file| {
+/// Checks for free disk space by writing a temporary file. Waiting for a real write to fail would be too late, because
+/// a user's change would be rejected.
+fn no_room(data_dir: &Path) -> Option<Inability> {
+    let result = tempfile::tempfile_in(data_dir).and_then(|mut file| {
         file.write_all(&[0; ROOM_BYTES])?;
-        // A disk that hangs takes what is written, and nothing comes of it.
+        // A hung disk still accepts buffered writes, so only a sync detects it.
         file.sync_data()
     });
-    let reason = taken.err()?;
+    let reason = result.err()?;
     Some(Inability::Refused(format!(
         "cannot write to {}: {reason}; free disk space or repair the file system",
-        data.display()
+        data_dir.display()
     )))
 }
 
-/// Why too few files can be opened, found out by opening some. With one or two that are left a leader would find room
-/// on its disk, and refuse every spec since HAProxy cannot be asked.
-fn no_descriptors(data: &Path) -> Option<Inability> {
-    let opened = File::open(data).and_then(|one| {
-        let more = (1..FREE_DESCRIPTORS).map(|_| one.try_clone());
-        more.collect::<Result<Vec<_>, _>>()
+/// Checks for spare file descriptors by opening some. With only one or two left, a leader would pass the disk check but
+/// reject every spec, because it could not run HAProxy.
+fn no_descriptors(data_dir: &Path) -> Option<Inability> {
+    let opened = File::open(data_dir).and_then(|file| {
+        let duplicates = (1..FREE_DESCRIPTORS).map(|_| file.try_clone());
+        duplicates.collect::<Result<Vec<_>, _>>()
     });
     let reason = opened.err()?;
     Some(Inability::Refused(format!(
@@ -216,17 +219,17 @@ impl Reconcile for FitnessLoop {
     }
 
     async fn reconcile(&mut self, activation: Activation) -> Outcome {
-        let standing = standing(&self.view.borrow_and_update());
-        if activation == Activation::Timer || !standing.leads {
-            let failed = match self.cluster.storage_trouble() {
-                Some(trouble) => Some(Inability::Refused(trouble)),
-                None if standing.leads => self.machine.inability().await,
+        let leadership = standing(&self.view.borrow_and_update());
+        if activation == Activation::Timer || !leadership.leads {
+            let storage_fault = match self.cluster.storage_trouble() {
+                Some(error) => Some(Inability::Refused(error)),
+                None if leadership.leads => self.machine.inability().await,
                 None => disk_trouble(&self.view.borrow()).map(Inability::Refused),
             };
-            self.fitness.set(&Job::Storage, failed);
-            let machine = standing.leads.then_some(&self.machine);
-            let out_of_time = machine.and_then(|machine| machine.out_of_time(Timestamp::now()));
-            self.fitness.set(&Job::Identity, out_of_time);
+            self.fitness.set(&Job::Storage, storage_fault);
+            let host = leadership.leads.then_some(&self.machine);
+            let clock_fault = host.and_then(|host| host.out_of_time(Timestamp::now()));
+            self.fitness.set(&Job::Identity, clock_fault);
         }
         let mut inabilities = self.inabilities.borrow_and_update().clone();
         let view = Arc::clone(&self.view.borrow());
@@ -237,7 +240,7 @@ impl Reconcile for FitnessLoop {
         self.rule
             .release_unless(|resource| self.required.current().contains_key(resource));
         let now = tokio::time::Instant::now();
-        let unfit = self.rule.decide(now, standing, &inabilities);
+        let unfit = self.rule.decide(now, leadership, &inabilities);
         let unfit = self.features.missing().or(unfit);
         if unfit != self.published {
             match &unfit {

@@ -24,7 +24,7 @@ pub(crate) enum ResourceKind {
     ElasticIps,
 }
 
-/// Something outside the fleet to which nodes may have different access.
+/// An external resource to which nodes may have different access.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Resource {
     pub(crate) kind: ResourceKind,
@@ -80,7 +80,7 @@ pub struct RequiredResources {
 }
 
 impl RequiredResources {
-    /// Follows the specs of `fleet`.
+    /// Creates a cache that tracks the specs of `fleet`.
     pub fn new(fleet: Fleet) -> Self {
         Self {
             fleet,

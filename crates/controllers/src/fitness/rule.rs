@@ -1,4 +1,4 @@
-//! When a node is unfit. Pure: time comes in.
+//! The state machine that decides when a node is unfit to lead. It does no I/O, and the caller supplies the time.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,27 +10,27 @@ use tokio::time::Instant;
 
 use super::resources::Resource;
 
-/// How long a refusal has to last: credentials that are just being renewed are not missing.
+/// How long access must be denied before the leader steps down. This tolerates a renewal of credentials.
 const REFUSED_FOR: Duration = Duration::from_secs(3);
-/// How long a disk has to hang that has kept somebody waiting already.
+/// How long a disk must keep hanging after its check has timed out.
 const HANGING_FOR: Duration = Duration::from_millis(500);
-/// How long silence has to last. Where the service itself is away, no node can do better.
+/// How long a service must be unreachable. This is long because no other node can do better if the service itself is
+/// down.
 const UNREACHABLE_FOR: Duration = Duration::from_secs(30);
-/// How long a node stays unfit after it yielded for the first time; twice as long after each further one.
+/// How long a node stays unfit after it first steps down. The hold doubles each further time.
 const FIRST_HOLD: Duration = Duration::from_secs(600);
-/// The longest that it does.
 const LONGEST_HOLD: Duration = Duration::from_secs(7_200);
-/// A leader that was able to do all for so long yields as if for the first time.
+/// How long a node must lead without faults before the hold is reset to its initial length.
 const ABLE_FOR: Duration = Duration::from_secs(60);
 
-/// What only the leader does, and needs something of its machine for.
+/// A duty of the leader that depends on the node's own resources.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Job {
     /// Calls to a discovery source, a DNS zone or Elastic IPs.
     Access(Resource),
-    /// What is written is checked and stored.
+    /// Validating and storing writes.
     Storage,
-    /// Who calls is told from who may not any more.
+    /// Authenticating callers, which needs a correct clock.
     Identity,
 }
 
@@ -43,36 +43,36 @@ impl Job {
     }
 }
 
-/// Why a job cannot be done here. The words are for people.
+/// The reason why this node cannot do a job, with a message for users.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Inability {
-    /// Credentials are missing or do not suffice, or the machine refuses it.
+    /// Credentials are missing or insufficient, or the operating system rejects the operation.
     Refused(String),
-    /// The disk does not answer.
+    /// The disk does not respond.
     Hanging(String),
-    /// Nobody answers.
+    /// A remote service does not respond.
     Unreachable(String),
 }
 
-/// What of the fleet matters here.
+/// The part of the cluster view that affects the decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Standing {
-    /// Whether this node leads.
     pub(crate) leads: bool,
     /// Whether a live node other than this one could lead.
     pub(crate) is_another_fit: bool,
 }
 
-/// What is remembered between two looks.
+/// Tracks the grace periods of faults, and the hold during which a node that stepped down stays unfit.
 #[derive(Debug)]
 pub(crate) struct Rule {
-    /// Since when each job cannot be done.
+    /// The time at which each job started to fail.
     since: BTreeMap<Job, Instant>,
     /// The job that made this node unfit, the reason, and the end of the hold.
     unfit: Option<(Job, String, Instant)>,
-    /// For how long it is unfit when it yields: longer each time, until it was able to do all for a while.
+    /// The length of the next hold. It grows each time the node steps down, until the node leads without faults for a
+    /// while.
     holds: Backoff,
-    /// Since when it leads and is able.
+    /// The time since which this node has led without faults.
     able_since: Option<Instant>,
     due: Option<Instant>,
 }
@@ -111,56 +111,57 @@ impl Inability {
 impl fmt::Display for Inability {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Refused(why) | Self::Hanging(why) | Self::Unreachable(why) => f.write_str(why),
+            Self::Refused(reason) | Self::Hanging(reason) | Self::Unreachable(reason) => f.write_str(reason),
         }
     }
 }
 
 impl Rule {
-    /// Why this node is unfit at `now`; none if it is not.
+    /// Returns the reason why this node is unfit at `now`, or `None` if it is fit.
     pub(crate) fn decide(
         &mut self,
         now: Instant,
-        standing: Standing,
-        inabilities: &BTreeMap<Job, Inability>,
+        leadership: Standing,
+        faults: &BTreeMap<Job, Inability>,
     ) -> Option<String> {
         self.due = None;
         if let Some((_, reason, until)) = &self.unfit {
-            if now < *until && standing.is_another_fit {
+            if now < *until && leadership.is_another_fit {
                 self.due = Some(*until);
                 return Some(reason.clone());
             }
-            // What it could not do before is found out anew.
+            // The hold is over, so earlier faults must be detected again.
             self.unfit = None;
             self.since.clear();
         }
-        if !standing.leads {
+        if !leadership.leads {
             self.since.clear();
             self.able_since = None;
-            // Whose store fails would have to yield at once, and everybody should see why it does not follow.
-            let failed = inabilities.get(&Job::Storage);
-            let failed = failed.filter(|_| standing.is_another_fit);
-            return failed.map(Inability::to_string);
+            // A follower with a failing store would have to step down as soon as it was elected. Reporting the fault
+            // also shows why it is not replicating.
+            let storage_fault = faults.get(&Job::Storage);
+            let storage_fault = storage_fault.filter(|_| leadership.is_another_fit);
+            return storage_fault.map(Inability::to_string);
         }
-        self.note_able(now, inabilities.is_empty());
-        self.since.retain(|job, _| inabilities.contains_key(job));
-        for job in inabilities.keys() {
+        self.note_able(now, faults.is_empty());
+        self.since.retain(|job, _| faults.contains_key(job));
+        for job in faults.keys() {
             self.since.entry(job.clone()).or_insert(now);
         }
-        let ends = inabilities.iter().filter_map(|(job, inability)| {
+        let deadlines = faults.iter().filter_map(|(job, fault)| {
             let since = self.since.get(job)?;
-            Some((*since + inability.grace(), job, inability))
+            Some((*since + fault.grace(), job, fault))
         });
-        let (end, job, inability) = ends.min_by_key(|(end, ..)| *end)?;
-        if now < end {
-            self.due = Some(end);
+        let (deadline, job, fault) = deadlines.min_by_key(|(deadline, ..)| *deadline)?;
+        if now < deadline {
+            self.due = Some(deadline);
             return None;
         }
-        if !standing.is_another_fit {
+        if !leadership.is_another_fit {
             return None;
         }
         let until = now + self.holds.failed();
-        let reason = inability.to_string();
+        let reason = fault.to_string();
         self.unfit = Some((job.clone(), reason.clone(), until));
         self.due = Some(until);
         Some(reason)
@@ -174,8 +175,8 @@ impl Rule {
         }
     }
 
-    fn note_able(&mut self, now: Instant, is_able: bool) {
-        match is_able {
+    fn note_able(&mut self, now: Instant, is_healthy: bool) {
+        match is_healthy {
             false => self.able_since = None,
             true => {
                 let since = *self.able_since.get_or_insert(now);
@@ -186,7 +187,7 @@ impl Rule {
         }
     }
 
-    /// When to decide again though nothing changes.
+    /// Returns when `decide` must be called again even if no input changes.
     pub(crate) fn due(&self) -> Option<Instant> {
         self.due
     }

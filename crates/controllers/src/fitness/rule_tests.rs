@@ -8,7 +8,7 @@ fn zone() -> Job {
     })
 }
 
-/// A node, and how it stands; time in seconds since the start.
+/// A rule with its inputs. Times are in seconds since `start`.
 struct World {
     rule: Rule,
     start: Instant,
@@ -17,7 +17,7 @@ struct World {
 }
 
 impl World {
-    /// One that leads among others that could, and is refused credentials.
+    /// Creates a leader that is denied access to a zone, while another node is fit to lead.
     fn refused() -> Self {
         let refused = Inability::Refused("no credentials".into());
         Self {
@@ -43,110 +43,110 @@ impl World {
 }
 
 #[test]
-fn a_leader_that_is_refused_yields_and_stays_unfit_for_a_while() {
-    let mut world = World::refused();
-    assert_eq!((world.at(0), world.due()), (None, Some(3)));
-    assert_eq!(world.at(2), None);
-    assert_eq!(world.at(3).as_deref(), Some("no credentials"));
-    world.standing.leads = false;
-    world.inabilities.clear();
-    assert!(world.at(4).is_some(), "the hold outlasts the fault");
-    assert!(world.at(602).is_some());
-    assert_eq!(world.at(603), None);
+fn denied_leader_steps_down_and_stays_unfit_during_hold() {
+    let mut fixture = World::refused();
+    assert_eq!((fixture.at(0), fixture.due()), (None, Some(3)));
+    assert_eq!(fixture.at(2), None);
+    assert_eq!(fixture.at(3).as_deref(), Some("no credentials"));
+    fixture.standing.leads = false;
+    fixture.inabilities.clear();
+    assert!(fixture.at(4).is_some(), "the hold outlasts the fault");
+    assert!(fixture.at(602).is_some());
+    assert_eq!(fixture.at(603), None);
 }
 
 #[test]
-fn silence_is_given_more_time_than_a_refusal() {
-    let mut world = World::refused();
-    let silent = Inability::Unreachable("no answer".into());
-    world.inabilities = [(zone(), silent)].into();
-    assert_eq!((world.at(0), world.due()), (None, Some(30)));
-    assert_eq!(world.at(29), None);
-    assert!(world.at(30).is_some());
+fn unreachable_has_longer_grace_period_than_denied() {
+    let mut fixture = World::refused();
+    let unreachable = Inability::Unreachable("no answer".into());
+    fixture.inabilities = [(zone(), unreachable)].into();
+    assert_eq!((fixture.at(0), fixture.due()), (None, Some(30)));
+    assert_eq!(fixture.at(29), None);
+    assert!(fixture.at(30).is_some());
 }
 
 #[test]
-fn what_passes_does_not_count() {
-    let mut world = World::refused();
-    let inabilities = world.inabilities.clone();
-    world.at(0);
-    world.inabilities.clear();
-    assert_eq!((world.at(2), world.due()), (None, None));
-    world.inabilities = inabilities;
-    assert_eq!((world.at(4), world.due()), (None, Some(7)));
+fn transient_fault_restarts_grace_period() {
+    let mut fixture = World::refused();
+    let faults = fixture.inabilities.clone();
+    fixture.at(0);
+    fixture.inabilities.clear();
+    assert_eq!((fixture.at(2), fixture.due()), (None, None));
+    fixture.inabilities = faults;
+    assert_eq!((fixture.at(4), fixture.due()), (None, Some(7)));
 }
 
 #[test]
-fn the_only_fit_node_leads_on_and_yields_when_another_is_there() {
-    let mut world = World::refused();
-    world.standing.is_another_fit = false;
-    assert_eq!(world.at(0), None);
-    assert_eq!(world.at(1_000), None);
-    world.standing.is_another_fit = true;
-    assert!(world.at(1_001).is_some());
+fn leader_steps_down_only_when_another_node_is_fit() {
+    let mut fixture = World::refused();
+    fixture.standing.is_another_fit = false;
+    assert_eq!(fixture.at(0), None);
+    assert_eq!(fixture.at(1_000), None);
+    fixture.standing.is_another_fit = true;
+    assert!(fixture.at(1_001).is_some());
 }
 
 #[test]
-fn when_the_others_go_an_unfit_node_leads_after_all_and_is_given_its_time_again() {
-    let mut world = World::refused();
-    world.at(0);
-    assert!(world.at(3).is_some());
-    world.standing.is_another_fit = false;
-    assert_eq!(world.at(5), None);
-    world.standing.is_another_fit = true;
+fn hold_ends_and_grace_period_restarts_without_fit_peers() {
+    let mut fixture = World::refused();
+    fixture.at(0);
+    assert!(fixture.at(3).is_some());
+    fixture.standing.is_another_fit = false;
+    assert_eq!(fixture.at(5), None);
+    fixture.standing.is_another_fit = true;
     assert_eq!(
-        world.at(7),
+        fixture.at(7),
         None,
         "two nodes that become fit together must not both step down immediately"
     );
-    assert!(world.at(8).is_some());
+    assert!(fixture.at(8).is_some());
 }
 
 #[test]
-fn each_yield_lasts_twice_as_long_until_all_was_well() {
-    let mut world = World::refused();
-    let refused = world.inabilities.clone();
+fn hold_doubles_and_resets_after_healthy_period() {
+    let mut fixture = World::refused();
+    let faults = fixture.inabilities.clone();
     let mut now = 0;
     for hold in [600, 1_200, 2_400] {
-        world.at(now);
-        assert!(world.at(now + 3).is_some());
-        assert_eq!(world.due(), Some(now + 3 + hold));
+        fixture.at(now);
+        assert!(fixture.at(now + 3).is_some());
+        assert_eq!(fixture.due(), Some(now + 3 + hold));
         now += 3 + hold;
     }
-    world.inabilities.clear();
-    world.at(now);
-    world.at(now + 60);
-    world.inabilities = refused;
-    world.at(now + 61);
-    assert!(world.at(now + 64).is_some());
-    assert_eq!(world.due(), Some(now + 64 + 600));
+    fixture.inabilities.clear();
+    fixture.at(now);
+    fixture.at(now + 60);
+    fixture.inabilities = faults;
+    fixture.at(now + 61);
+    assert!(fixture.at(now + 64).is_some());
+    assert_eq!(fixture.due(), Some(now + 64 + 600));
 }
 
 #[test]
-fn one_that_does_not_lead_is_unfit_while_its_store_fails_and_no_longer() {
-    let mut world = World::refused();
-    world.standing.leads = false;
-    assert_eq!(world.at(0), None, "a follower needs no access to zones");
-    let failed = Inability::Refused("read-only".into());
-    world.inabilities = [(Job::Storage, failed)].into();
-    assert_eq!(world.at(1).as_deref(), Some("read-only"));
-    world.standing.is_another_fit = false;
-    assert_eq!(world.at(2), None, "the fleet needs a leader");
-    world.standing.is_another_fit = true;
-    assert!(world.at(3).is_some());
-    world.inabilities.clear();
-    assert_eq!(world.at(4), None);
+fn follower_is_unfit_only_while_its_store_fails() {
+    let mut fixture = World::refused();
+    fixture.standing.leads = false;
+    assert_eq!(fixture.at(0), None, "a follower needs no access to zones");
+    let fault = Inability::Refused("read-only".into());
+    fixture.inabilities = [(Job::Storage, fault)].into();
+    assert_eq!(fixture.at(1).as_deref(), Some("read-only"));
+    fixture.standing.is_another_fit = false;
+    assert_eq!(fixture.at(2), None, "the fleet needs a leader");
+    fixture.standing.is_another_fit = true;
+    assert!(fixture.at(3).is_some());
+    fixture.inabilities.clear();
+    assert_eq!(fixture.at(4), None);
 }
 
 #[test]
 fn hold_ends_when_its_resource_leaves_the_spec() {
-    let mut world = World::refused();
-    world.at(0);
-    assert!(world.at(3).is_some());
-    world.standing.leads = false;
-    world.inabilities.clear();
-    world.rule.release_unless(|_| true);
-    assert!(world.at(4).is_some());
-    world.rule.release_unless(|_| false);
-    assert_eq!(world.at(5), None);
+    let mut fixture = World::refused();
+    fixture.at(0);
+    assert!(fixture.at(3).is_some());
+    fixture.standing.leads = false;
+    fixture.inabilities.clear();
+    fixture.rule.release_unless(|_| true);
+    assert!(fixture.at(4).is_some());
+    fixture.rule.release_unless(|_| false);
+    assert_eq!(fixture.at(5), None);
 }

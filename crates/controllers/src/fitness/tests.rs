@@ -5,47 +5,47 @@ use hafleet_model::{FleetName, NodeId};
 
 use super::*;
 
-fn machine(data: PathBuf) -> Machine {
+fn machine(data_dir: PathBuf) -> Machine {
     hafleet_identity::install_default_provider();
-    let authority = Authority::create(FleetName::new("shop").unwrap()).unwrap();
+    let root_ca = Authority::create(FleetName::new("shop").unwrap()).unwrap();
     let request = IssueRequest::node(NodeId::new("n1").unwrap(), Vec::new());
-    let issued = authority.issue(&request).unwrap();
+    let issued = root_ca.issue(&request).unwrap();
     let pem = [
-        authority.certificate_pem(),
+        root_ca.certificate_pem(),
         &issued.certificate_pem,
         &issued.key_pem,
     ]
     .map(str::as_bytes);
-    let files = IdentityFiles::from_directory(&data);
+    let files = IdentityFiles::from_directory(&data_dir);
     let credentials = Credentials::from_pem(pem, &files, SystemTime::now()).unwrap();
     Machine {
         looking: None,
-        data,
+        data: data_dir,
         credentials: Arc::new(credentials),
     }
 }
 
 #[test]
-fn where_nothing_can_be_written_is_named() {
+fn disk_check_names_unwritable_directory() {
     let directory = tempfile::tempdir().unwrap();
     assert_eq!(no_room(directory.path()), None);
-    let gone = directory.path().join("gone");
-    let Some(Inability::Refused(reason)) = no_room(&gone) else {
+    let missing = directory.path().join("gone");
+    let Some(Inability::Refused(reason)) = no_room(&missing) else {
         panic!("the disk check passed for a missing directory");
     };
-    assert!(reason.contains(gone.to_str().unwrap()), "{reason}");
+    assert!(reason.contains(missing.to_str().unwrap()), "{reason}");
 }
 
 #[test]
-fn a_clock_by_which_the_own_certificate_is_not_valid_is_named() {
+fn clock_check_reports_time_outside_certificate_validity() {
     let machine = machine(PathBuf::from("/"));
     let now = Timestamp::now();
     assert_eq!(machine.out_of_time(now), None);
     let day = Duration::from_secs(86_400);
-    for wrong in [now - day, now + day * 800] {
-        let Some(Inability::Refused(reason)) = machine.out_of_time(wrong) else {
-            panic!("{wrong} is within the certificate's validity period");
+    for skewed in [now - day, now + day * 800] {
+        let Some(Inability::Refused(reason)) = machine.out_of_time(skewed) else {
+            panic!("{skewed} is within the certificate's validity period");
         };
-        assert!(reason.contains(&wrong.to_string()), "{reason}");
+        assert!(reason.contains(&skewed.to_string()), "{reason}");
     }
 }

@@ -1,4 +1,4 @@
-//! What becomes of the overrides by what an operator asks. Pure: values in, values out.
+//! Applies an operator's request to the overrides document. This module does no I/O.
 
 use std::time::Duration;
 
@@ -14,111 +14,113 @@ use hafleet_state::OverridesUpdate;
 
 use super::targets::{Known, KnownServers, offer};
 
-/// How long it is said that a server is in service again which somebody had taken out of it before there was an agent.
+/// The lifetime of an explicit `ready` override, which re-enables a server that was disabled before the agent adopted
+/// HAProxy.
 const HEARD: Duration = Duration::from_secs(600);
 
-/// What becomes of the overrides that are `holding` at `now_ms`; none when there is nothing to take back.
+/// Applies `write` to the overrides that are `active` at `now_ms`. Returns `None` if nothing changes.
 ///
 /// # Errors
-/// When there is no such node or server, or what is asked does not go with what was asked before.
+/// Fails if the node or server does not exist, or if the request conflicts with an existing override.
 pub(crate) fn rewrite(
-    mut holding: Overrides,
+    mut active: Overrides,
     write: &OverrideWrite,
-    known: &Known,
+    targets: &Known,
     now_ms: i64,
 ) -> Result<Option<OverridesUpdate>, Failure> {
-    let by = By {
+    let context = By {
         intent: &write.intent,
         now_ms,
     };
     let is_changed = match &write.change {
-        OverrideChange::Drain { node, lasting } => {
-            expect_node(&holding, node, known)?;
-            let provenance = by.provenance(*lasting);
-            holding.nodes.insert(node.clone(), NodeDrain { provenance });
+        OverrideChange::Drain { node, lasting: ttl } => {
+            expect_node(&active, node, targets)?;
+            let provenance = context.provenance(*ttl);
+            active.nodes.insert(node.clone(), NodeDrain { provenance });
             true
         }
         OverrideChange::Undrain { node } => {
-            expect_node(&holding, node, known)?;
-            holding.nodes.remove(node).is_some()
+            expect_node(&active, node, targets)?;
+            active.nodes.remove(node).is_some()
         }
         OverrideChange::State {
             server,
             state,
-            lasting,
+            lasting: ttl,
         } => {
-            expect_server(&holding, server, &known.servers)?;
-            let before = holding.servers.get(server);
-            let is_asked = before.is_some_and(|before| before.state.is_some());
+            expect_server(&active, server, &targets.servers)?;
+            let existing = active.servers.get(server);
+            let has_state = existing.is_some_and(|existing| existing.state.is_some());
             match state {
-                // There is nothing to take back, and yet nodes keep it out of service until they hear of this.
-                AdminState::Ready if !is_asked && known.taken_out.as_ref() == Some(server) => {
-                    let lasting = before.is_none().then_some(HEARD);
-                    by.ask(&mut holding, server, Asked::State(Some(*state)), lasting)?
+                // There is no override to clear, but nodes keep the server disabled until they receive an explicit
+                // `ready`.
+                AdminState::Ready if !has_state && targets.taken_out.as_ref() == Some(server) => {
+                    let ttl = existing.is_none().then_some(HEARD);
+                    context.ask(&mut active, server, Asked::State(Some(*state)), ttl)?
                 }
-                AdminState::Ready => by.ask(&mut holding, server, Asked::State(None), *lasting)?,
-                _ => by.ask(&mut holding, server, Asked::State(Some(*state)), *lasting)?,
+                AdminState::Ready => context.ask(&mut active, server, Asked::State(None), *ttl)?,
+                _ => context.ask(&mut active, server, Asked::State(Some(*state)), *ttl)?,
             }
         }
         OverrideChange::Weight {
             server,
             weight,
-            lasting,
+            lasting: ttl,
         } => {
-            expect_server(&holding, server, &known.servers)?;
-            expect_weight_is_ours(server, *weight, &known.servers)?;
-            by.ask(&mut holding, server, Asked::Weight(*weight), *lasting)?
+            expect_server(&active, server, &targets.servers)?;
+            expect_weight_is_ours(server, *weight, &targets.servers)?;
+            context.ask(&mut active, server, Asked::Weight(*weight), *ttl)?
         }
-        OverrideChange::Forget { node } => match known.of(node) {
-            _ if holding.removed.contains_key(node) => false,
-            None => return Err(unknown_node(node, known)),
-            Some(found) if found.is_live => return Err(Failure::NodeLive(node.clone())),
-            Some(found) => {
-                let removal = by.removal(found.generation, RemovalReason::Forgotten);
-                holding.remove(node.clone(), removal);
+        OverrideChange::Forget { node } => match targets.of(node) {
+            _ if active.removed.contains_key(node) => false,
+            None => return Err(unknown_node(node, targets)),
+            Some(target) if target.is_live => return Err(Failure::NodeLive(node.clone())),
+            Some(target) => {
+                let removal = context.removal(target.generation, RemovalReason::Forgotten);
+                active.remove(node.clone(), removal);
                 true
             }
         },
         OverrideChange::Leave { node, generation } => {
-            if !known.has_another(node, &holding.removed) {
+            if !targets.has_another(node, &active.removed) {
                 return Err(Failure::LastNode(node.clone()));
             }
-            let removal = by.removal(*generation, RemovalReason::Left);
-            holding.remove(node.clone(), removal);
+            let removal = context.removal(*generation, RemovalReason::Left);
+            active.remove(node.clone(), removal);
             true
         }
         OverrideChange::Dismiss { kind, revision } => {
-            let stamps = known.conflicts.iter();
-            let stamps = stamps.filter(|(of, stamp)| of == kind && stamp.revision == *revision);
-            let stamps: Vec<_> = stamps.map(|(_, stamp)| *stamp).collect();
-            if stamps.is_empty() {
-                return Err(unknown_conflict(*kind, *revision, known));
+            let revision_ids = targets.conflicts.iter();
+            let revision_ids = revision_ids.filter(|(conflict_kind, revision_id)| conflict_kind == kind && revision_id.revision == *revision);
+            let revision_ids: Vec<_> = revision_ids.map(|(_, revision_id)| *revision_id).collect();
+            if revision_ids.is_empty() {
+                return Err(unknown_conflict(*kind, *revision, targets));
             }
             let mut is_new = false;
-            for stamp in stamps {
-                if holding.dismissal(*kind, stamp).is_none() {
+            for revision_id in revision_ids {
+                if active.dismissal(*kind, revision_id).is_none() {
                     is_new = true;
-                    holding.dismiss(Dismissal {
+                    active.dismiss(Dismissal {
                         kind: *kind,
-                        stamp,
-                        provenance: by.provenance(None),
+                        stamp: revision_id,
+                        provenance: context.provenance(None),
                     });
                 }
             }
             is_new
         }
     };
-    Ok(is_changed.then(|| OverridesUpdate::new(holding, comment(write))))
+    Ok(is_changed.then(|| OverridesUpdate::new(active, comment(write))))
 }
 
-/// One of the things that can be asked of a server; none takes it back.
+/// A change to one setting of a server override. `None` clears the setting.
 #[derive(Debug, Clone, Copy)]
 enum Asked {
     State(Option<AdminState>),
     Weight(Option<u16>),
 }
 
-/// Who asks, and when.
+/// The author, comment and time of a request.
 struct By<'a> {
     intent: &'a Intent,
     now_ms: i64,
@@ -133,62 +135,64 @@ impl By<'_> {
         }
     }
 
-    fn provenance(&self, lasting: Option<Duration>) -> Provenance {
-        let end = |lasting: Duration| {
-            let ms = i64::try_from(lasting.as_millis()).unwrap_or(i64::MAX);
+    fn provenance(&self, ttl: Option<Duration>) -> Provenance {
+        let expiry_ms = |ttl: Duration| {
+            let ms = i64::try_from(ttl.as_millis()).unwrap_or(i64::MAX);
             self.now_ms.saturating_add(ms)
         };
         Provenance {
             author: self.intent.author.clone(),
             comment: self.intent.comment.clone(),
             since_ms: self.now_ms,
-            until_ms: lasting.map(end),
+            until_ms: ttl.map(expiry_ms),
         }
     }
 
-    /// Asks something of a server, beside what is asked of it already. Returns whether that is anything new.
+    /// Sets or clears one setting of a server and keeps the other. Returns `false` if it clears a setting that was not
+    /// set.
     ///
-    /// State and weight have one end. Otherwise a weight for ten minutes would bring back a server that somebody took
-    /// out of service for good, or a weight for good would keep one out.
+    /// The state and the weight share one expiry time, which a change to only one of them must not alter. Otherwise a
+    /// ten-minute weight would re-enable a permanently disabled server, or a permanent weight would keep a server
+    /// disabled.
     fn ask(
         &self,
-        holding: &mut Overrides,
+        active: &mut Overrides,
         path: &ServerPath,
-        asked: Asked,
-        lasting: Option<Duration>,
+        setting: Asked,
+        ttl: Option<Duration>,
     ) -> Result<bool, Failure> {
-        let before = holding.servers.remove(path);
-        let (state, weight) = match &before {
-            Some(before) => (before.state, before.weight),
+        let existing = active.servers.remove(path);
+        let (state, weight) = match &existing {
+            Some(existing) => (existing.state, existing.weight),
             None => (None, None),
         };
-        let (was_asked, other, is_asked) = match asked {
+        let (was_set, other_setting, is_set) = match setting {
             Asked::State(state) => (
-                before.as_ref().is_some_and(|before| before.state.is_some()),
+                existing.as_ref().is_some_and(|existing| existing.state.is_some()),
                 weight.map(|weight| format!("weight {weight}")),
                 state.is_some(),
             ),
             Asked::Weight(weight) => (
-                before
+                existing
                     .as_ref()
-                    .is_some_and(|before| before.weight.is_some()),
+                    .is_some_and(|existing| existing.weight.is_some()),
                 state.map(|state| state.as_str().to_owned()),
                 weight.is_some(),
             ),
         };
-        let mut provenance = self.provenance(lasting);
-        if let (Some(other), Some(before)) = (&other, &before) {
-            if lasting.is_some() {
-                return Err(two_ends(path, other));
+        let mut provenance = self.provenance(ttl);
+        if let (Some(other_setting), Some(existing)) = (&other_setting, &existing) {
+            if ttl.is_some() {
+                return Err(two_ends(path, other_setting));
             }
-            provenance.until_ms = before.provenance.until_ms;
-            if !is_asked {
-                provenance = before.provenance.clone();
+            provenance.until_ms = existing.provenance.until_ms;
+            if !is_set {
+                provenance = existing.provenance.clone();
             } else if provenance.comment.is_empty() {
-                provenance.comment.clone_from(&before.provenance.comment);
+                provenance.comment.clone_from(&existing.provenance.comment);
             }
         }
-        let (state, weight) = match asked {
+        let (state, weight) = match setting {
             Asked::State(state) => (state, weight),
             Asked::Weight(weight) => (state, weight),
         };
@@ -198,9 +202,9 @@ impl By<'_> {
                 weight,
                 provenance,
             };
-            holding.servers.insert(path.clone(), server);
+            active.servers.insert(path.clone(), server);
         }
-        Ok(is_asked || was_asked)
+        Ok(is_set || was_set)
     }
 }
 
@@ -214,15 +218,15 @@ fn two_ends(path: &ServerPath, other: &str) -> Failure {
     )
 }
 
-fn expect_node(holding: &Overrides, node: &NodeId, known: &Known) -> Result<(), Failure> {
-    if known.of(node).is_some() || holding.nodes.contains_key(node) {
+fn expect_node(active: &Overrides, node: &NodeId, targets: &Known) -> Result<(), Failure> {
+    if targets.of(node).is_some() || active.nodes.contains_key(node) {
         return Ok(());
     }
-    Err(unknown_node(node, known))
+    Err(unknown_node(node, targets))
 }
 
-fn unknown_node(node: &NodeId, known: &Known) -> Failure {
-    let names = known.nodes.iter().map(|known| known.id.as_str());
+fn unknown_node(node: &NodeId, targets: &Known) -> Failure {
+    let names = targets.nodes.iter().map(|target| target.id.as_str());
     let names = offer(node.as_str(), names);
     Failure::invalid(
         "node_id",
@@ -230,12 +234,12 @@ fn unknown_node(node: &NodeId, known: &Known) -> Failure {
     )
 }
 
-fn unknown_conflict(kind: DocumentKind, revision: Revision, known: &Known) -> Failure {
-    let of_kind = known.conflicts.iter().filter(|(of, _)| *of == kind);
+fn unknown_conflict(kind: DocumentKind, revision: Revision, targets: &Known) -> Failure {
+    let of_kind = targets.conflicts.iter().filter(|(conflict_kind, _)| *conflict_kind == kind);
     let revisions: Vec<_> = of_kind
-        .map(|(_, stamp)| stamp.revision.to_string())
+        .map(|(_, revision_id)| revision_id.revision.to_string())
         .collect();
-    let words = match revisions.is_empty() {
+    let hint = match revisions.is_empty() {
         true => "there are no conflicts".to_owned(),
         false => format!(
             "known conflicts: {}",
@@ -244,17 +248,17 @@ fn unknown_conflict(kind: DocumentKind, revision: Revision, known: &Known) -> Fa
     };
     Failure::invalid(
         "revision",
-        format!("{revision} is not a conflicting revision of {kind}; {words}"),
+        format!("{revision} is not a conflicting revision of {kind}; {hint}"),
     )
 }
 
 fn expect_server(
-    holding: &Overrides,
+    active: &Overrides,
     path: &ServerPath,
     servers: &KnownServers,
 ) -> Result<(), Failure> {
     match servers.lack_of(path) {
-        Some(problem) if !holding.servers.contains_key(path) => {
+        Some(problem) if !active.servers.contains_key(path) => {
             Err(Failure::invalid("server", problem))
         }
         _ => Ok(()),
@@ -277,9 +281,9 @@ fn expect_weight_is_ours(
     ))
 }
 
-/// What was done, for the history.
+/// Returns the revision comment that describes `write` in the history.
 fn comment(write: &OverrideWrite) -> String {
-    let done = match &write.change {
+    let action = match &write.change {
         OverrideChange::Drain { node, .. } => format!("drain {node}"),
         OverrideChange::Undrain { node } => format!("undrain {node}"),
         OverrideChange::State { server, state, .. } => format!("{} {server}", state.as_str()),
@@ -294,8 +298,8 @@ fn comment(write: &OverrideWrite) -> String {
         }
     };
     match write.intent.comment.as_str() {
-        "" => done,
-        words => format!("{done}: {words}"),
+        "" => action,
+        user_comment => format!("{action}: {user_comment}"),
     }
 }
 

@@ -39,16 +39,16 @@ fn weight(name: &str, weight: Option<u16>, secs: Option<u64>) -> OverrideWrite {
     write(change, "")
 }
 
-/// What becomes of `holding`, where there are nodes n1 and n2 and no servers but those that something is asked of.
-fn after(holding: &Overrides, write: &OverrideWrite) -> Result<Option<OverridesUpdate>, Failure> {
-    rewrite(holding.clone(), write, &known(), NOW_MS)
+/// Applies `write` to `active` in a fleet with the nodes n1 and n2, and no servers other than those with overrides.
+fn after(active: &Overrides, write: &OverrideWrite) -> Result<Option<OverridesUpdate>, Failure> {
+    rewrite(active.clone(), write, &known(), NOW_MS)
 }
 
 fn id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
 }
 
-/// n1 is live and n2 is dead; 3.7 lost.
+/// Returns targets in which n1 is live, n2 is dead, and spec revision 3.7 is a conflict.
 fn known() -> Known {
     let node = |(id, is_live)| KnownNode {
         id: NodeId::new(id).unwrap(),
@@ -71,23 +71,23 @@ fn lost() -> Stamp {
 }
 
 #[test]
-fn only_the_dead_are_forgotten_and_only_once() {
+fn forget_requires_dead_node_and_is_idempotent() {
     let forget = |name: &str| {
         let node = NodeId::new(name).unwrap();
         write(OverrideChange::Forget { node }, "its disk died")
     };
-    let rewritten = after(&Overrides::default(), &forget("n2"))
+    let update = after(&Overrides::default(), &forget("n2"))
         .unwrap()
         .unwrap();
-    assert_eq!(rewritten.comment, "forget n2: its disk died");
-    let removal = &rewritten.overrides.removed[&id("n2")];
+    assert_eq!(update.comment, "forget n2: its disk died");
+    let removal = &update.overrides.removed[&id("n2")];
     assert_eq!(
         (removal.generation, removal.reason),
         (5, RemovalReason::Forgotten)
     );
     assert_eq!(removal.provenance.author, "ada");
     assert!(
-        after(&rewritten.overrides, &forget("n2"))
+        after(&update.overrides, &forget("n2"))
             .unwrap()
             .is_none()
     );
@@ -102,7 +102,7 @@ fn only_the_dead_are_forgotten_and_only_once() {
 }
 
 #[test]
-fn the_last_live_node_does_not_leave() {
+fn last_live_node_cannot_leave() {
     let leave = |name: &str| {
         let node = NodeId::new(name).unwrap();
         write(
@@ -113,33 +113,33 @@ fn the_last_live_node_does_not_leave() {
             "",
         )
     };
-    let rewritten = after(&Overrides::default(), &leave("n2")).unwrap().unwrap();
-    assert_eq!(rewritten.comment, "n2 leaves");
-    assert_eq!(rewritten.overrides.removed[&id("n2")].generation, 9);
-    let last = after(&rewritten.overrides, &leave("n1")).unwrap_err();
+    let update = after(&Overrides::default(), &leave("n2")).unwrap().unwrap();
+    assert_eq!(update.comment, "n2 leaves");
+    assert_eq!(update.overrides.removed[&id("n2")].generation, 9);
+    let last = after(&update.overrides, &leave("n1")).unwrap_err();
     assert!(matches!(last, Failure::LastNode(_)), "{last}");
 }
 
 #[test]
-fn a_conflict_is_dismissed_once_and_only_if_it_is_one() {
+fn dismiss_requires_conflict_and_is_idempotent() {
     let dismiss = |sequence| {
         let revision = Revision::new(Term(3), sequence);
         let kind = DocumentKind::Spec;
         write(OverrideChange::Dismiss { kind, revision }, "not needed")
     };
-    let rewritten = after(&Overrides::default(), &dismiss(7)).unwrap().unwrap();
+    let update = after(&Overrides::default(), &dismiss(7)).unwrap().unwrap();
     assert_eq!(
-        rewritten.comment,
+        update.comment,
         "dismiss the conflict spec 3.7: not needed"
     );
-    let dismissal = rewritten.overrides.dismissal(DocumentKind::Spec, lost());
+    let dismissal = update.overrides.dismissal(DocumentKind::Spec, lost());
     assert_eq!(dismissal.unwrap().provenance.comment, "not needed");
-    assert!(after(&rewritten.overrides, &dismiss(7)).unwrap().is_none());
-    let none = after(&Overrides::default(), &dismiss(8)).unwrap_err();
-    assert!(none.to_string().contains("known conflicts: 3.7"), "{none}");
+    assert!(after(&update.overrides, &dismiss(7)).unwrap().is_none());
+    let error = after(&Overrides::default(), &dismiss(8)).unwrap_err();
+    assert!(error.to_string().contains("known conflicts: 3.7"), "{error}");
 }
 
-/// Overrides in which `name` drains until `until_ms`.
+/// Returns overrides in which the server `name` is draining until `until_ms`.
 fn draining(name: &str, until_ms: Option<i64>) -> Overrides {
     let drain = ServerOverride {
         state: Some(AdminState::Drain),
@@ -158,7 +158,7 @@ fn draining(name: &str, until_ms: Option<i64>) -> Overrides {
 }
 
 #[test]
-fn a_node_is_drained_and_taken_back_once() {
+fn undrain_reverts_drain_and_is_idempotent() {
     let node = NodeId::new("n2").unwrap();
     let drain = OverrideChange::Drain {
         node: node.clone(),
@@ -170,83 +170,83 @@ fn a_node_is_drained_and_taken_back_once() {
     let provenance = &drained.overrides.nodes[&node].provenance;
     assert_eq!(provenance.until_ms, Some(NOW_MS + 60_000));
     let undrain = write(OverrideChange::Undrain { node }, "");
-    let back = after(&drained.overrides, &undrain).unwrap().unwrap();
-    assert_eq!(back.overrides, Overrides::default());
-    assert!(after(&back.overrides, &undrain).unwrap().is_none());
+    let undrained = after(&drained.overrides, &undrain).unwrap().unwrap();
+    assert_eq!(undrained.overrides, Overrides::default());
+    assert!(after(&undrained.overrides, &undrain).unwrap().is_none());
 }
 
 #[test]
-fn what_is_not_there_is_refused_unless_it_was() {
+fn unknown_target_is_rejected_unless_it_has_an_override() {
     let drain = OverrideChange::Drain {
         node: NodeId::new("n3").unwrap(),
         lasting: None,
     };
-    let words = after(&Overrides::default(), &write(drain, "")).unwrap_err();
-    assert!(words.to_string().contains("known nodes: n1, n2"), "{words}");
+    let error = after(&Overrides::default(), &write(drain, "")).unwrap_err();
+    assert!(error.to_string().contains("known nodes: n1, n2"), "{error}");
     let ready = state("app/s1", AdminState::Ready, None);
     assert!(after(&Overrides::default(), &ready).is_err());
-    let gone = after(&draining("app/s1", None), &ready).unwrap().unwrap();
-    assert_eq!(gone.overrides, Overrides::default());
+    let cleared = after(&draining("app/s1", None), &ready).unwrap().unwrap();
+    assert_eq!(cleared.overrides, Overrides::default());
 }
 
 #[test]
-fn state_and_weight_end_together() {
+fn state_and_weight_share_one_expiry() {
     let (path, until_ms) = (server("app/s1"), Some(NOW_MS + 5));
     let drains = draining("app/s1", until_ms);
     assert!(after(&drains, &weight("app/s1", Some(3), Some(9))).is_err());
     let both = after(&drains, &weight("app/s1", Some(3), None));
     let both = both.unwrap().unwrap().overrides;
-    let asked = &both.servers[&path];
-    assert_eq!(asked.state, Some(AdminState::Drain));
+    let entry = &both.servers[&path];
+    assert_eq!(entry.state, Some(AdminState::Drain));
     assert_eq!(
-        (asked.weight, asked.provenance.until_ms),
+        (entry.weight, entry.provenance.until_ms),
         (Some(3), until_ms)
     );
-    assert_eq!(asked.provenance.comment, "disks");
+    assert_eq!(entry.provenance.comment, "disks");
 
-    let light = after(&both, &state("app/s1", AdminState::Ready, None));
-    let light = light.unwrap().unwrap().overrides;
-    let asked = &light.servers[&path];
-    assert_eq!((asked.state, asked.weight), (None, Some(3)));
-    assert_eq!(asked.provenance.until_ms, until_ms);
-    let none = after(&light, &weight("app/s1", None, None));
-    assert_eq!(none.unwrap().unwrap().overrides, Overrides::default());
+    let weight_only = after(&both, &state("app/s1", AdminState::Ready, None));
+    let weight_only = weight_only.unwrap().unwrap().overrides;
+    let entry = &weight_only.servers[&path];
+    assert_eq!((entry.state, entry.weight), (None, Some(3)));
+    assert_eq!(entry.provenance.until_ms, until_ms);
+    let cleared = after(&weight_only, &weight("app/s1", None, None));
+    assert_eq!(cleared.unwrap().unwrap().overrides, Overrides::default());
 }
 
 #[test]
-fn a_server_that_was_out_before_there_was_an_agent_is_said_to_be_back() {
+fn server_disabled_before_adoption_gets_explicit_ready_override() {
     let ready = state("app/s1", AdminState::Ready, None);
     let servers = KnownServers::of_names("app", &["s1"]);
-    let known = |taken_out: Option<&str>| Known {
+    let known = |disabled: Option<&str>| Known {
         servers: servers.clone(),
-        taken_out: taken_out.map(server),
+        taken_out: disabled.map(server),
         ..known()
     };
-    let ask = |holding: &Overrides, taken_out| {
-        rewrite(holding.clone(), &ready, &known(taken_out), NOW_MS).unwrap()
+    let set_ready = |active: &Overrides, disabled| {
+        rewrite(active.clone(), &ready, &known(disabled), NOW_MS).unwrap()
     };
-    assert!(ask(&Overrides::default(), None).is_none());
-    let said = ask(&Overrides::default(), Some("app/s1"))
+    assert!(set_ready(&Overrides::default(), None).is_none());
+    let overrides = set_ready(&Overrides::default(), Some("app/s1"))
         .unwrap()
         .overrides;
-    let asked = &said.servers[&server("app/s1")];
-    assert_eq!(asked.state, Some(AdminState::Ready));
-    assert!(asked.provenance.until_ms.is_some());
-    // What was asked through hafleet is taken back as ever.
-    let back = ask(&draining("app/s1", None), Some("app/s1")).unwrap();
-    assert_eq!(back.overrides, Overrides::default());
+    let entry = &overrides.servers[&server("app/s1")];
+    assert_eq!(entry.state, Some(AdminState::Ready));
+    assert!(entry.provenance.until_ms.is_some());
+    // An override that was set through hafleet is cleared as usual.
+    let cleared = set_ready(&draining("app/s1", None), Some("app/s1")).unwrap();
+    assert_eq!(cleared.overrides, Overrides::default());
 }
 
 #[test]
-fn the_same_again_replaces_its_end_and_nothing_is_taken_back_twice() {
+fn new_state_replaces_expiry_and_clearing_unset_weight_is_noop() {
     let drains = draining("app/s1", Some(NOW_MS + 5));
-    let again = state("app/s1", AdminState::Maint, Some(60));
-    let again = after(&drains, &again).unwrap().unwrap().overrides;
-    let asked = &again.servers[&server("app/s1")];
-    assert_eq!(asked.state, Some(AdminState::Maint));
-    assert_eq!(asked.provenance.until_ms, Some(NOW_MS + 60_000));
+    let replaced = state("app/s1", AdminState::Maint, Some(60));
+    let replaced = after(&drains, &replaced).unwrap().unwrap().overrides;
+    let entry = &replaced.servers[&server("app/s1")];
+    assert_eq!(entry.state, Some(AdminState::Maint));
+    assert_eq!(entry.provenance.until_ms, Some(NOW_MS + 60_000));
     assert!(
-        after(&again, &weight("app/s1", None, None))
+        after(&replaced, &weight("app/s1", None, None))
             .unwrap()
             .is_none()
     );

@@ -1,7 +1,7 @@
-//! The loop by which the leader takes what is over out of the overrides document.
+//! The leader task that removes expired entries from the overrides document.
 //!
-//! Nobody acts upon what is over in any case, so there is no hurry: a while is waited, so that what ends together is
-//! taken out together.
+//! Nodes already ignore expired entries, so the removal is not urgent. The task waits briefly in order to remove
+//! entries that expire together in one write.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,16 +16,16 @@ use hafleet_state::{
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// The loop sleeps until something is over; the timer is for when that turns out to be earlier.
+/// The task sleeps until the next expiry. The timer covers an entry that expires earlier than computed.
 pub const PACE: Pace = Pace::every_ms(30_000).backoff_ms(5_000, 60_000);
 
-/// How long what is over stays in the document: for longer than clocks may be apart that count as equal.
+/// How long an expired entry stays in the document. This exceeds the tolerated clock skew between nodes.
 const LINGER: Duration = Duration::from_secs(3);
 
-/// How many are named in the history.
+/// The maximum number of entries listed in the revision comment.
 const MAX_NAMED: usize = 10;
 
-/// Expiry, as the leader's work.
+/// The leader task that removes expired overrides and stale rollouts.
 pub struct ExpiryController {
     node: NodeId,
     cache: OverridesCache,
@@ -33,9 +33,9 @@ pub struct ExpiryController {
     overrides: watch::Receiver<Option<Arc<Document>>>,
     spec: watch::Receiver<Option<Arc<Document>>>,
 
-    /// When the next round is due.
+    /// The time of the next removal.
     due: Option<Instant>,
-    /// Since when there is another spec than the one beside which a candidate was to run.
+    /// The time at which this node noticed that the rollout's base spec was replaced.
     replaced_since: Option<Instant>,
 }
 
@@ -53,7 +53,7 @@ impl ExpiryController {
         }
     }
 
-    /// When what ends next is taken out.
+    /// Returns the time at which the next expired entry is due for removal.
     fn next_due(&self) -> Option<Instant> {
         let newest = self.cache.newest();
         let next = newest
@@ -113,18 +113,19 @@ impl LeaderTask for ExpiryController {
     }
 }
 
-/// Why the candidate in `overrides` holds beside no spec any more, where `spec` is the newest; none while it does, or there is
-/// none.
+/// Returns the reason why the rollout in `overrides` is stale, if the newest `spec` is neither its base nor its
+/// promoted candidate.
 fn replaced(overrides: &Overrides, spec: Option<&Document>) -> Option<String> {
     let (rollout, spec) = (overrides.rollout.as_ref()?, spec?);
     let header = spec.header();
-    let is_beside = rollout.change_of(header.stamp.digest).is_some();
-    let is_in_hand = is_beside || rollout.has_become(header.stamp);
+    let is_base = rollout.change_of(header.stamp.digest).is_some();
+    let is_current = is_base || rollout.has_become(header.stamp);
     let (revision, author) = (header.stamp.revision, &header.author);
-    (!is_in_hand).then(|| format!("{author} wrote spec {revision}"))
+    (!is_current).then(|| format!("{author} wrote spec {revision}"))
 }
 
-/// `stored` without what is over, where `spec` is the newest; none when nothing is.
+/// Removes the expired entries from `stored`, and a rollout that `spec` has made stale. Returns `None` if there are
+/// none.
 fn without_what_is_over(stored: &Overrides, spec: Option<&Document>) -> Option<OverridesUpdate> {
     let now_ms = now_ms();
     let nodes = stored.nodes.iter();
@@ -134,15 +135,15 @@ fn without_what_is_over(stored: &Overrides, spec: Option<&Document>) -> Option<O
     let rollout = stored.rollout.as_ref();
     let replaced = replaced(stored, spec);
     let rollout = rollout.filter(|rollout| replaced.is_some() || !rollout.provenance.holds(now_ms));
-    let over = nodes
+    let expired = nodes
         .map(|(node, _)| node.to_string())
         .chain(servers.map(|(path, _)| path.to_string()))
         .chain(rollout.map(|rollout| format!("what {} tried", rollout.provenance.author)));
-    let over: Vec<_> = over.collect();
-    if over.is_empty() {
+    let expired: Vec<_> = expired.collect();
+    if expired.is_empty() {
         return None;
     }
-    let comment = format!("over: {}", abridged(over, MAX_NAMED));
+    let comment = format!("over: {}", abridged(expired, MAX_NAMED));
     let mut overrides = stored.clone();
     let spec = spec.map(|spec| spec.stamp().digest);
     match rollout {
@@ -162,7 +163,7 @@ mod tests {
     use hafleet_model::rollout::Rollout;
 
     #[test]
-    fn only_what_is_over_is_taken_out_and_it_is_named() {
+    fn removes_and_lists_only_expired_entries() {
         let later = now_ms() + 3_600_000;
         let body = format!(
             r#"{{"version":1,"nodes":{{"n1":{{"author":"ada","since_ms":1,"until_ms":2}}}},"servers":{{
@@ -170,15 +171,15 @@ mod tests {
                 "app/s2":{{"state":"drain","author":"ada","since_ms":1,"until_ms":{later}}}}}}}"#
         );
         let stored = Overrides::parse(&body).unwrap();
-        let rewrite = without_what_is_over(&stored, None).unwrap();
-        assert_eq!(rewrite.comment, "over: n1, app/s1");
-        assert!(rewrite.overrides.nodes.is_empty());
-        assert_eq!(rewrite.overrides.servers.len(), 1);
-        assert!(without_what_is_over(&rewrite.overrides, None).is_none());
+        let update = without_what_is_over(&stored, None).unwrap();
+        assert_eq!(update.comment, "over: n1, app/s1");
+        assert!(update.overrides.nodes.is_empty());
+        assert_eq!(update.overrides.servers.len(), 1);
+        assert!(without_what_is_over(&update.overrides, None).is_none());
     }
 
     #[test]
-    fn another_spec_and_the_end_take_a_candidate_back() {
+    fn new_spec_or_deadline_rolls_back_canary() {
         let spec = |text: &str| {
             let header = hafleet_model::Header {
                 kind: DocumentKind::Spec,
@@ -211,19 +212,19 @@ mod tests {
             ..Overrides::default()
         };
         let later = now_ms() + 3_600_000;
-        let after = |until_ms, text| {
-            let rewrite = without_what_is_over(&stored(until_ms), Some(&spec(text)))?;
-            assert_eq!(rewrite.comment, "over: what ada (admin) tried");
-            assert_eq!(rewrite.overrides.rollout, None);
-            Some(rewrite.overrides.tried.map(|tried| tried.reason))
+        let rollback_reason = |until_ms, text| {
+            let update = without_what_is_over(&stored(until_ms), Some(&spec(text)))?;
+            assert_eq!(update.comment, "over: what ada (admin) tried");
+            assert_eq!(update.overrides.rollout, None);
+            Some(update.overrides.tried.map(|tried| tried.reason))
         };
-        assert_eq!(after(later, "a"), None);
-        assert_eq!(after(2, "a").unwrap().unwrap(), "its time was over");
+        assert_eq!(rollback_reason(later, "a"), None);
+        assert_eq!(rollback_reason(2, "a").unwrap().unwrap(), "its time was over");
         assert_eq!(
-            after(later, "c").unwrap().unwrap(),
+            rollback_reason(later, "c").unwrap().unwrap(),
             "bob (admin) wrote spec 3.18"
         );
-        // It was promoted.
-        assert_eq!(after(later, "b"), Some(None));
+        // The candidate was promoted, so there is no rollback.
+        assert_eq!(rollback_reason(later, "b"), Some(None));
     }
 }

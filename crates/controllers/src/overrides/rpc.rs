@@ -1,4 +1,4 @@
-//! What operators do by hand: what callers are told of it, and what they ask.
+//! RPC handlers that list and change overrides.
 #![expect(missing_docs, reason = "admin.proto documents the RPCs")]
 
 use std::time::Duration;
@@ -21,7 +21,7 @@ use tonic::{Request, Response};
 use super::change;
 use super::targets::{Known, KnownNode, KnownServers};
 
-/// How long a node may take to say what it has.
+/// How long to wait for a node to report its disabled servers.
 const LOOK: Duration = Duration::from_secs(2);
 
 pub async fn list(
@@ -67,18 +67,18 @@ pub async fn drain(
     local: &LocalNode,
     request: Request<v1::DrainNodeRequest>,
 ) -> Answer<v1::WriteOverrideResponse> {
-    let (note, author, request) = received(request)?;
-    note.about(request.node_id.as_str());
-    write_override(local, OverrideWrite::drain(author, request)?, None, &note).await
+    let (audit, author, request) = received(request)?;
+    audit.about(request.node_id.as_str());
+    write_override(local, OverrideWrite::drain(author, request)?, None, &audit).await
 }
 
 pub async fn undrain(
     local: &LocalNode,
     request: Request<v1::UndrainNodeRequest>,
 ) -> Answer<v1::WriteOverrideResponse> {
-    let (note, author, request) = received(request)?;
-    note.about(request.node_id.as_str());
-    write_override(local, OverrideWrite::undrain(author, request)?, None, &note).await
+    let (audit, author, request) = received(request)?;
+    audit.about(request.node_id.as_str());
+    write_override(local, OverrideWrite::undrain(author, request)?, None, &audit).await
 }
 
 pub async fn state<A: Admin>(
@@ -86,11 +86,11 @@ pub async fn state<A: Admin>(
     client: &OwnClient<A>,
     request: Request<v1::SetServerStateRequest>,
 ) -> Answer<v1::WriteOverrideResponse> {
-    let (note, author, request) = received(request)?;
-    note.about(format!("{}/{}", request.backend, request.server));
+    let (audit, author, request) = received(request)?;
+    audit.about(format!("{}/{}", request.backend, request.server));
     let write = OverrideWrite::state(author, request)?;
     local.fleet.expect_leader()?;
-    let mut taken_out = None;
+    let mut disabled_before_adoption = None;
     if let OverrideChange::State {
         server,
         state: AdminState::Ready,
@@ -98,71 +98,71 @@ pub async fn state<A: Admin>(
     } = &write.change
         && is_taken_out(&local.fleet, client, server).await
     {
-        taken_out = Some(server.clone());
+        disabled_before_adoption = Some(server.clone());
     }
-    write_override(local, write, taken_out, &note).await
+    write_override(local, write, disabled_before_adoption, &audit).await
 }
 
 pub async fn weight(
     local: &LocalNode,
     request: Request<v1::SetServerWeightRequest>,
 ) -> Answer<v1::WriteOverrideResponse> {
-    let (note, author, request) = received(request)?;
-    note.about(format!("{}/{}", request.backend, request.server));
-    write_override(local, OverrideWrite::weight(author, request)?, None, &note).await
+    let (audit, author, request) = received(request)?;
+    audit.about(format!("{}/{}", request.backend, request.server));
+    write_override(local, OverrideWrite::weight(author, request)?, None, &audit).await
 }
 
 pub async fn forget(
     local: &LocalNode,
     request: Request<v1::ForgetNodeRequest>,
 ) -> Answer<v1::WriteOverrideResponse> {
-    let (note, author, request) = received(request)?;
-    note.about(request.node_id.as_str());
-    write_override(local, OverrideWrite::forget(author, request)?, None, &note).await
+    let (audit, author, request) = received(request)?;
+    audit.about(request.node_id.as_str());
+    write_override(local, OverrideWrite::forget(author, request)?, None, &audit).await
 }
 
 pub async fn dismiss(
     local: &LocalNode,
     request: Request<v1::DismissConflictRequest>,
 ) -> Answer<v1::WriteOverrideResponse> {
-    let (note, author, request) = received(request)?;
-    note.about(request.revision.as_str());
-    write_override(local, OverrideWrite::dismiss(author, request)?, None, &note).await
+    let (audit, author, request) = received(request)?;
+    audit.about(request.revision.as_str());
+    write_override(local, OverrideWrite::dismiss(author, request)?, None, &audit).await
 }
 
-/// Does something by hand, or takes it back, where this node leads.
+/// Applies `write` to the overrides document. Fails unless this node is the leader.
 pub(crate) async fn write_override(
     local: &LocalNode,
     write: OverrideWrite,
-    taken_out: Option<ServerPath>,
-    note: &Note,
+    disabled_before_adoption: Option<ServerPath>,
+    audit: &Note,
 ) -> Answer<v1::WriteOverrideResponse> {
     local.fleet.expect_leader()?;
     let intent = &write.intent;
     let overrides = &local.fleet.overrides;
-    let changes_who_counts = matches!(
+    let changes_membership = matches!(
         write.change,
         OverrideChange::Forget { .. } | OverrideChange::Leave { .. }
     );
-    if changes_who_counts && !intent.force && !overrides.is_settled(&intent.author).await {
-        let words = "membership changes one node at a time, and a quorum has not yet confirmed the previous \
+    if changes_membership && !intent.force && !overrides.is_settled(&intent.author).await {
+        let message = "membership changes one node at a time, and a quorum has not yet confirmed the previous \
              override; nothing was written, try again";
-        return Err(Failure::TimedOut(words.to_owned()).into());
+        return Err(Failure::TimedOut(message.to_owned()).into());
     }
-    let known = Known {
-        taken_out,
+    let targets = Known {
+        taken_out: disabled_before_adoption,
         ..known_things(local)
     };
     let rewrite = |stored: &Overrides| -> Result<Option<OverridesUpdate>, Failure> {
         let now_ms = now_ms();
-        let holding = stored.clone().holding(now_ms);
-        change::rewrite(holding, &write, &known, now_ms)
+        let active = stored.clone().holding(now_ms);
+        change::rewrite(active, &write, &targets, now_ms)
     };
     let written = overrides.rewrite(Author::of(intent), rewrite);
     if let Some(written) = written.await? {
-        let mut answer: Response<v1::WriteOverrideResponse> = Written::from(written).answer(note);
-        answer.get_mut().until = end_of(local, &write.change);
-        return Ok(answer);
+        let mut response: Response<v1::WriteOverrideResponse> = Written::from(written).answer(audit);
+        response.get_mut().until = end_of(local, &write.change);
+        return Ok(response);
     }
     let Some(current) = overrides.document() else {
         let known_nodes = local.fleet.view().known_count();
@@ -174,14 +174,14 @@ pub(crate) async fn write_override(
         }));
     };
     let written = Written::as_it_is(&local.fleet.cluster, &current, &intent.author);
-    Ok(written.await.answer(note))
+    Ok(written.await.answer(audit))
 }
 
-/// When what was asked for is over.
+/// Returns the expiry time of the override that `change` affects, if it has one.
 fn end_of(local: &LocalNode, change: &OverrideChange) -> Option<pbjson_types::Timestamp> {
     let overrides = local.fleet.overrides.newest().value;
     let provenance = match change {
-        // That it is back does not end, though the word of it does.
+        // The server stays ready permanently, even though an explicit `ready` override expires.
         OverrideChange::State {
             state: AdminState::Ready,
             ..
@@ -209,9 +209,9 @@ fn known_things(local: &LocalNode) -> Known {
     };
     let conflicts = DocumentKind::ALL.into_iter().flat_map(|kind| {
         let conflicts = local.fleet.cluster.conflicts(kind);
-        let stamps = conflicts.iter();
-        let stamps = stamps.map(|conflict| (kind, conflict.header.stamp));
-        stamps.collect::<Vec<_>>()
+        let revision_ids = conflicts.iter();
+        let revision_ids = revision_ids.map(|conflict| (kind, conflict.header.stamp));
+        revision_ids.collect::<Vec<_>>()
     });
     Known {
         nodes: view.members.iter().map(node).collect(),
@@ -221,29 +221,29 @@ fn known_things(local: &LocalNode) -> Known {
     }
 }
 
-/// Whether a live node keeps `server` out of service since somebody had taken it out before there was an agent.
+/// Returns whether any live node keeps `server` disabled because it was disabled before the agent adopted HAProxy.
 async fn is_taken_out<A: Admin>(fleet: &Fleet, client: &OwnClient<A>, server: &ServerPath) -> bool {
     let server = server.to_string();
     let nodes = fleet.others_with_haproxy().into_iter();
-    let asked = nodes.chain([fleet.node.clone()]).map(|node| async move {
+    let requests = nodes.chain([fleet.node.clone()]).map(|node| async move {
         let node_id = node.to_string();
         let mut client = client.clone();
-        let answer = client.get_node(v1::GetNodeRequest { node_id });
-        let answer = tokio::time::timeout(LOOK, answer).await;
-        answer.ok()?.ok().map(Response::into_inner)
+        let response = client.get_node(v1::GetNodeRequest { node_id });
+        let response = tokio::time::timeout(LOOK, response).await;
+        response.ok()?.ok().map(Response::into_inner)
     });
-    let details = join_all(asked).await;
+    let details = join_all(requests).await;
     let mut details = details.into_iter().flatten();
     details.any(|detail| detail.taken_out.contains(&server))
 }
 
-/// The servers of the fleet's spec with what discovery found, as this node has them, those of a spec that is being tried, and those
-/// of a configuration of its own.
+/// Returns the servers of the fleet's spec, including discovered ones, of the canary spec, and of this node's local
+/// configuration.
 fn known_servers(local: &LocalNode) -> KnownServers {
-    let own = local.local_config.newest();
-    let own = own.and_then(|own| local.renderer.read(own.spec(), SpecOrigin::Stored).ok());
+    let local_config = local.local_config.newest();
+    let local_config = local_config.and_then(|local_config| local.renderer.read(local_config.spec(), SpecOrigin::Stored).ok());
     let mut known = KnownServers::default();
-    for current in local.renderer.all_current().chain(own) {
+    for current in local.renderer.all_current().chain(local_config) {
         known.add(KnownServers::of(current.rendered()));
     }
     known
