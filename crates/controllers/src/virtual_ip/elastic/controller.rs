@@ -190,7 +190,7 @@ impl ElasticIpController {
         match error.as_ref().or(lead.failed.as_ref()) {
             Some(error) => Outcome::Failed(error.to_string()),
             None if is_in_doubt || !is_settled => {
-                Outcome::later(SOON, "an address moves, or a node is in doubt")
+                Outcome::later(SOON, "an Elastic IP is moving, or a node's health is uncertain")
             }
             None => Outcome::Done,
         }
@@ -259,7 +259,7 @@ impl ElasticIpController {
                     let (previous, now) = (address.association.clone(), Instant::now().into_std());
                     lead.fence.moved(&address.id, previous, association, now);
                     let cause = lead.begun.remove(&address.id).unwrap_or_default();
-                    tracing::info!(address = %address.address, %node, cause, "an Elastic IP has moved");
+                    tracing::info!(address = %address.address, %node, cause, "moved an Elastic IP");
                     let placed = Placed {
                         node: Some(node.clone()),
                         since_ms: now_ms(),
@@ -269,10 +269,10 @@ impl ElasticIpController {
                 }
                 Moved::Elsewhere => {
                     lead.begun.remove(&address.id);
-                    why.insert(address.id.clone(), "another client moves it".to_owned());
+                    why.insert(address.id.clone(), "another EC2 client is moving it".to_owned());
                 }
                 Moved::Failed(error) => {
-                    tracing::warn!(address = %address.address, %node, %error, "an Elastic IP does not move");
+                    tracing::warn!(address = %address.address, %node, %error, "cannot move an Elastic IP");
                     why.insert(address.id.clone(), error.to_string());
                     lead.failed = Some(error);
                 }
@@ -336,7 +336,7 @@ impl ElasticIpController {
         let error = failed.or(lead.refused());
         let stranded = stranded.into_iter().map(|(id, address)| {
             let why = why.get(&id).cloned().or(error.map(ToString::to_string));
-            let none = || "no load balancer in service has room for it".to_owned();
+            let none = || "no load balancer in service has a free secondary private IP for it".to_owned();
             (address.to_string(), why.unwrap_or_else(none))
         });
         let stranded: Vec<_> = stranded.collect();
@@ -427,7 +427,7 @@ impl LeaderTask for ElasticIpController {
             }
             self.step_down();
             self.lead = Some(lead);
-            return Outcome::Inert("the spec has none");
+            return Outcome::Inert("the spec has no Elastic IPs");
         }
         let outcome = self.keep(&mut lead, view, &self.seen.clone()).await;
         self.lead = Some(lead);

@@ -172,7 +172,7 @@ impl Reading {
             .iter()
             .filter(|id| !self.places.is_empty() && !self.addresses.contains_key(*id))
             .map(|id| {
-                let why = "the account has no such address in the region of the load balancers";
+                let why = "the account has no such Elastic IP in the load balancers' region";
                 (id.clone(), why.to_owned())
             });
         let own = |node: &Node| {
@@ -186,14 +186,15 @@ impl Reading {
         let nodes = live.filter_map(|(id, node)| {
             let room = self.places(node).count();
             let why = if node.instance.is_none() {
-                "its agent does not know its instance: set `instance` in its agent.toml".to_owned()
+                "EC2 instance unknown; set `instance` in the node's agent.toml".to_owned()
             } else if room < wanted.len() {
                 format!(
-                    "it has room for {room} of the spec's {}: each needs a secondary private address there",
+                    "can hold only {room} of the spec's {} Elastic IPs; each needs a secondary \
+                     private IP on the instance",
                     wanted.len()
                 )
             } else if have_own && own(node) == Some(false) {
-                "its instance has lost its own public address: without Elastic IPs nothing there reaches the internet"
+                "the instance has lost its own public address and cannot reach the internet without an Elastic IP"
                     .to_owned()
             } else {
                 return None;

@@ -126,7 +126,7 @@ fn two_addresses_get_two_places_and_none_that_is_taken() {
     assert_eq!((moves.len(), to.len()), (2, 2), "{moves:?}");
 
     let narrow = reading(&[Some("lb1"), Some("lb2")], 1);
-    assert!(narrow.moves(&nodes).is_empty(), "lb2 has no room");
+    assert!(narrow.moves(&nodes).is_empty(), "lb2 has no free private address");
     assert_eq!(
         narrow.stranded(&nodes),
         [("a".to_owned(), Ipv4Addr::new(192, 0, 2, 1))]
@@ -152,8 +152,8 @@ fn what_would_be_in_the_way_is_said_before() {
     nodes.insert(id("lb4"), nameless);
     let found = reading.obstacles(&nodes, &wanted);
     let expected = [
-        ("x", "no such address"),
-        ("lb2", "room for 0 of the spec's 3"),
+        ("x", "no such Elastic IP"),
+        ("lb2", "only 0 of the spec's 3"),
         ("lb3", "lost its own public address"),
         ("lb4", "set `instance`"),
     ];

@@ -109,7 +109,7 @@ impl VrrpController {
         self.had = self.had_now(&reached, &hosts);
         self.report(&reached);
         self.take_places(&reached, &view, &hosts, drained.contains(&self.fleet.node))
-            .map_err(|error| format!("places cannot be written down: {error}"))
+            .map_err(|error| format!("cannot write the VRRP priorities: {error}"))
     }
 
     fn tell_keepalived(&self, reached: &[Reached]) -> Result<(), String> {
@@ -181,7 +181,7 @@ impl VrrpController {
         }
         let text = serde_json::to_string(&self.had).unwrap_or_default();
         if let Err(error) = put(&self.files.causes(), &text) {
-            tracing::debug!(%error, "why addresses are here is not known after a restart");
+            tracing::debug!(%error, "cannot record the causes of VIP moves; they will be unknown after a restart");
         }
     }
 
@@ -255,7 +255,7 @@ impl Reconcile for VrrpController {
         let wanted: Vec<_> = spec.spec.virtual_routers().collect();
         self.is_idle = wanted.is_empty() && (self.is_idle || !self.files.configuration().exists());
         if self.is_idle {
-            return Outcome::later(IDLE, "the spec has none");
+            return Outcome::later(IDLE, "the spec has no VIPs");
         }
         match self.take_part(&wanted) {
             Err(reason) => Outcome::Failed(reason),

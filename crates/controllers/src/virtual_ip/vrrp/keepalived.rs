@@ -41,7 +41,7 @@ pub(super) fn configuration(files: &Files, reached: &[Reached]) -> Result<String
     let directory = files.directory().display().to_string();
     if directory.contains(|c: char| c.is_control() || "\"\\$~!#".contains(c)) {
         return Err(format!(
-            "keepalived reads no files in {directory:?}: give data_dir a plain name"
+            "keepalived cannot read files in {directory:?}; set data_dir to a path without special characters"
         ));
     }
     let track = |name: &str, file: &std::path::Path| {

@@ -34,7 +34,7 @@ const PARTING: Duration = Duration::from_secs(3);
 #[derive(Debug, thiserror::Error)]
 pub enum VrrpError {
     /// Another `hafleet vrrp` runs.
-    #[error("another `hafleet vrrp` runs for {0}: stop that one first")]
+    #[error("another `hafleet agent vrrp` is already running for {0}; stop it first")]
     Runs(String),
     /// The log cannot be written as the agent's file says.
     #[error("{0}")]
@@ -48,7 +48,7 @@ pub enum VrrpError {
         source: io::Error,
     },
     /// keepalived cannot be started.
-    #[error("keepalived cannot be started: {0}. Install it: apt install keepalived")]
+    #[error("cannot start keepalived: {0}. Install it with `apt install keepalived`")]
     Keepalived(io::Error),
 }
 
@@ -69,7 +69,7 @@ pub async fn supervise(data_dir: &Path, haproxy_dir: &Path) -> Result<(), VrrpEr
     let _held = held?;
     let mut stops = [SignalKind::terminate(), SignalKind::interrupt()].map(signal);
     let [Ok(terminate), Ok(interrupt)] = &mut stops else {
-        return Err(unusable(io::Error::other("signals cannot be waited for")));
+        return Err(unusable(io::Error::other("cannot install signal handlers")));
     };
     forget_places(&files).map_err(unusable)?;
     let mut keepalived = Keepalived::new(files.clone());
@@ -112,7 +112,7 @@ async fn watch_haproxy(files: &Files, mut haproxy: NotedHaproxy) {
         match put(&files.serves(), if serves { SERVES } else { "0\n" }) {
             Ok(true) => tracing::info!(serves, "HAProxy"),
             Ok(false) => {}
-            Err(error) => tracing::error!(%error, "whether HAProxy serves cannot be written down"),
+            Err(error) => tracing::error!(%error, "cannot write HAProxy's health for keepalived"),
         }
         tokio::time::sleep(ROUND).await;
     }
@@ -167,7 +167,7 @@ impl Keepalived {
             };
             if let Ok(status) = tokio::time::timeout(ROUND, child.wait()).await {
                 // Addresses that it has left on the interface go when the next one starts.
-                tracing::error!(?status, "keepalived has ended, and is started again");
+                tracing::error!(?status, "keepalived exited; restarting it");
                 self.running = None;
                 if self.started.elapsed() < PROVED {
                     self.next_start = Instant::now() + self.backoff.failed();
@@ -209,7 +209,7 @@ impl Keepalived {
                 }
             }
             _ => tracing::error!(
-                "keepalived does not take the new configuration, and works on with the one before"
+                "keepalived rejected the new configuration and keeps running with the previous one"
             ),
         }
     }
@@ -253,7 +253,7 @@ impl Keepalived {
             .collect();
         let text = serde_json::to_string(&held).unwrap_or_default();
         if let Err(error) = put(&self.files.held(), &text) {
-            tracing::error!(%error, "which addresses the machine has cannot be written down");
+            tracing::error!(%error, "cannot record the VIPs that this machine holds");
         }
         self.held = held;
     }
