@@ -7,17 +7,17 @@ use hafleet_api::v1;
 use hafleet_cluster::{Member, View};
 use hafleet_state::Fleet;
 
-/// Who has the addresses of the newest spec that move. Of Elastic IPs the leader knows it.
+/// Returns the holders of each floating IP. Nodes report their own VIPs, and the leader reports the Elastic IPs.
 pub fn addresses(fleet: &Fleet, view: &View) -> Vec<v1::AddressStatus> {
     let spec = fleet.specs.newest();
     let addresses = spec.iter().flat_map(|loaded| loaded.spec.virtual_routers());
     let addresses = addresses.map(|(address, _)| {
         let holders = holders_of(view, address).filter_map(|member| {
-            let had = member.report.moving.get(&address)?.as_ref()?;
+            let held = member.report.moving.get(&address)?.as_ref()?;
             Some(v1::AddressHolder {
                 node_id: member.report.id.to_string(),
-                since: Some(timestamp(had.since_ms)),
-                cause: had.cause.clone(),
+                since: Some(timestamp(held.since_ms)),
+                cause: held.cause.clone(),
             })
         });
         v1::AddressStatus {
@@ -31,11 +31,11 @@ pub fn addresses(fleet: &Fleet, view: &View) -> Vec<v1::AddressStatus> {
     let elastic = leader
         .into_iter()
         .flat_map(|leader| &leader.report.elastic_ips);
-    let elastic = elastic.map(|(address, placed)| {
-        let holder = placed.node.iter().map(|node| v1::AddressHolder {
+    let elastic = elastic.map(|(address, placement)| {
+        let holder = placement.node.iter().map(|node| v1::AddressHolder {
             node_id: node.to_string(),
-            since: Some(timestamp(placed.since_ms)),
-            cause: placed.cause.clone(),
+            since: Some(timestamp(placement.since_ms)),
+            cause: placement.cause.clone(),
         });
         v1::AddressStatus {
             address: address.to_string(),
@@ -45,9 +45,9 @@ pub fn addresses(fleet: &Fleet, view: &View) -> Vec<v1::AddressStatus> {
     addresses.chain(elastic).collect()
 }
 
-/// The live nodes that say that they have `address`.
+/// Returns the live nodes that report holding the VIP `address`.
 pub fn holders_of(view: &View, address: IpAddr) -> impl Iterator<Item = &Member> {
-    let has_it =
+    let holds_address =
         move |member: &&Member| matches!(member.report.moving.get(&address), Some(Some(_)));
-    view.live().filter(has_it)
+    view.live().filter(holds_address)
 }

@@ -1,6 +1,7 @@
-//! The loop that keeps Elastic IPs at nodes in service, while this node leads.
+//! The leader's control loop that keeps Elastic IPs associated with nodes in service.
 //!
-//! EC2 is asked when an address would have to move by what it said last, and now and then, since people move addresses too.
+//! It queries EC2 whenever the last snapshot calls for a move, and also periodically, because users can move addresses
+//! too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -29,22 +30,21 @@ use crate::fitness::resources::ResourceKind;
 use crate::fitness::rule::Inability;
 use crate::instance::Ec2Instance;
 
-/// Changes of the fleet are seen as they come; the timer is for listeners that fall silent.
+/// Fleet changes wake the loop immediately. The interval serves to detect listeners that stop responding.
 pub const PACE: Pace = Pace::every_ms(2_000).backoff_ms(1_000, 10_000);
 
-/// How often EC2 is asked while nothing has to move. AWS meters calls.
+/// The interval between EC2 queries while nothing has to move. AWS rate-limits API calls.
 const LOOK: Duration = Duration::from_secs(15);
-/// How soon after a move that another client was faster with, or while a node is in doubt.
+/// The delay before the next round after an attempted move, or while a node's health is uncertain.
 const SOON: Duration = Duration::from_millis(500);
-/// How often it is asked whether addresses may be moved, after it was said that they may; and after it was not.
+/// The intervals between permission checks, after a successful check and after a denied one.
 const PERMITTED: Duration = Duration::from_secs(600);
 const REFUSED: Duration = Duration::from_secs(10);
-/// How long EC2 may take for one call.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 const CONDITIONS: &[MachineTrouble] = &[MachineTrouble::Stranded, MachineTrouble::Immovable];
 
-/// Elastic IPs, as the leader's work.
+/// The leader task that moves Elastic IPs to nodes in service.
 pub struct ElasticIpController {
     fitness: Fitness,
     renderer: Renderer,
@@ -53,7 +53,7 @@ pub struct ElasticIpController {
     view: watch::Receiver<Arc<View>>,
     spec: watch::Receiver<Option<Arc<Document>>>,
     overridden: watch::Receiver<Option<Arc<Document>>>,
-    /// What of the fleet was last acted upon.
+    /// The state of the nodes in the last round.
     seen: ServiceState,
     lead: Option<TermState>,
     troubles: ConditionReporter,
@@ -61,11 +61,11 @@ pub struct ElasticIpController {
     leases_held: watch::Receiver<Option<Term>>,
 }
 
-/// What there is only while this node leads.
+/// State that is dropped when this node stops leading.
 #[derive(Default)]
 struct TermState {
     term: Term,
-    /// The spec that the next three are of; none before there was one.
+    /// The revision ID of the spec from which the next three fields were derived.
     spec: Option<Stamp>,
     wanted: BTreeSet<String>,
     lease_ttl: Duration,
@@ -73,26 +73,24 @@ struct TermState {
     reading: Reading,
     read_at: Option<Instant>,
     fence: Fence<Association>,
-    /// Why the last move failed, if it did.
     failed: Option<SourceError>,
-    /// Why addresses move that may be nowhere yet, by their ids.
+    /// The cause of each unfinished move, by allocation ID. The address may currently be disassociated.
     begun: BTreeMap<String, String>,
-    /// When it was last asked whether they may be moved, and why they may not.
+    /// The time of the last permission check, and the error if permission was denied.
     asked: Option<(Instant, Option<SourceError>)>,
     placed: BTreeMap<Ipv4Addr, Placed>,
 }
 
 impl TermState {
-    /// Why addresses may not be moved, as far as that was asked.
+    /// Returns the error of the last permission check, if permission was denied.
     fn refused(&self) -> Option<&SourceError> {
         self.asked.as_ref()?.1.as_ref()
     }
 }
 
-/// What became of a move.
 enum Moved {
     There(Association),
-    /// Another client was faster.
+    /// Another EC2 client associated the address first.
     Elsewhere,
     Failed(SourceError),
 }
@@ -125,39 +123,39 @@ impl ElasticIpController {
         }
     }
 
-    /// What there is to do in this term under the newest spec.
+    /// Takes or creates the state for `term`, and updates it for the newest spec.
     fn prepare(&mut self, term: Term) -> Result<TermState, String> {
-        let lead = self.lead.take().filter(|lead| lead.term == term);
-        let mut lead = lead.unwrap_or_else(|| TermState {
+        let term_state = self.lead.take().filter(|term_state| term_state.term == term);
+        let mut term_state = term_state.unwrap_or_else(|| TermState {
             term,
             ..TermState::default()
         });
         let document = self.spec.borrow_and_update().clone();
-        let document = document.filter(|document| lead.spec != Some(document.stamp()));
+        let document = document.filter(|document| term_state.spec != Some(document.stamp()));
         let Some(document) = document else {
-            return Ok(lead);
+            return Ok(term_state);
         };
         let loaded = self.renderer.fleet.specs.read(&document);
         let loaded = loaded.map_err(|error| error.to_string())?;
-        lead.wanted = loaded.spec.elastic_ips().map(str::to_owned).collect();
-        lead.lease_ttl = loaded.spec.dns.lease_ttl.duration();
-        if !lead.wanted.is_empty() {
-            lead.listeners = Listeners::under(&self.renderer, &document)?;
+        term_state.wanted = loaded.spec.elastic_ips().map(str::to_owned).collect();
+        term_state.lease_ttl = loaded.spec.dns.lease_ttl.duration();
+        if !term_state.wanted.is_empty() {
+            term_state.listeners = Listeners::under(&self.renderer, &document)?;
         }
-        lead.spec = Some(document.stamp());
-        lead.read_at = None;
-        Ok(lead)
+        term_state.spec = Some(document.stamp());
+        term_state.read_at = None;
+        Ok(term_state)
     }
 
-    /// One look at all, and the moves that it leads to.
-    async fn keep(&mut self, lead: &mut TermState, view: &View, state: &ServiceState) -> Outcome {
-        let nodes = lead.listeners.evidence(&state.nodes).await;
-        let is_in_doubt = nodes
+    /// Runs one round: evaluates the nodes, refreshes the snapshot if needed, moves addresses and reports the result.
+    async fn keep(&mut self, term_state: &mut TermState, view: &View, state: &ServiceState) -> Outcome {
+        let nodes = term_state.listeners.evidence(&state.nodes).await;
+        let has_uncertain_node = nodes
             .values()
             .any(|node| matches!(node.standing(), Standing::Doubtful(_)));
         let instances = view.members.iter().filter_map(|member| {
-            let asked = Ec2Instance::of(&member.report)?;
-            Some((member.report.id.clone(), asked))
+            let instance = Ec2Instance::of(&member.report)?;
+            Some((member.report.id.clone(), instance))
         });
         let mut instances: BTreeMap<_, _> = instances.collect();
         let nodes = nodes.iter().map(|(id, evidence)| {
@@ -166,219 +164,221 @@ impl ElasticIpController {
         });
         let nodes: BTreeMap<_, _> = nodes.collect();
 
-        let is_due = lead.read_at.is_none_or(|at| at.elapsed() >= LOOK);
+        let is_due = term_state.read_at.is_none_or(|at| at.elapsed() >= LOOK);
         let mut error = None;
-        if is_due || !lead.reading.moves(&nodes).is_empty() {
-            match self.read(lead, &nodes, state.has_majority).await {
-                Ok(reading) => {
-                    lead.reading = reading;
-                    lead.read_at = Some(Instant::now());
+        if is_due || !term_state.reading.moves(&nodes).is_empty() {
+            match self.read(term_state, &nodes, state.has_majority).await {
+                Ok(snapshot) => {
+                    term_state.reading = snapshot;
+                    term_state.read_at = Some(Instant::now());
                 }
-                Err(failed) => error = Some(failed),
+                Err(read_error) => error = Some(read_error),
             }
         }
-        let mut why = BTreeMap::new();
+        let mut blockers = BTreeMap::new();
         let mut is_settled = true;
         if error.is_none() {
-            self.ask_permission(lead).await;
-            is_settled = self.act(lead, &nodes, state.has_majority, &mut why).await;
+            self.ask_permission(term_state).await;
+            is_settled = self.act(term_state, &nodes, state.has_majority, &mut blockers).await;
         } else {
-            lead.fence
+            term_state.fence
                 .set_quorum(state.has_majority, Instant::now().into_std());
         }
-        self.tell(lead, view, &nodes, &why, error.as_ref());
-        match error.as_ref().or(lead.failed.as_ref()) {
+        self.tell(term_state, view, &nodes, &blockers, error.as_ref());
+        match error.as_ref().or(term_state.failed.as_ref()) {
             Some(error) => Outcome::Failed(error.to_string()),
-            None if is_in_doubt || !is_settled => {
+            None if has_uncertain_node || !is_settled => {
                 Outcome::later(SOON, "an Elastic IP is moving, or a node's health is uncertain")
             }
             None => Outcome::Done,
         }
     }
 
-    /// Asks EC2 where the addresses are, and where they can be.
+    /// Queries EC2 for the Elastic IPs and their possible targets, and passes each association through the fence.
     async fn read(
         &self,
-        lead: &mut TermState,
+        term_state: &mut TermState,
         nodes: &BTreeMap<NodeId, Node>,
         has_majority: bool,
     ) -> Result<Reading, SourceError> {
         let instances = nodes.values().filter_map(|node| node.instance.clone());
-        let mut reading = read(&*self.ec2, instances.collect(), &lead.wanted).await?;
+        let mut snapshot = read(&*self.ec2, instances.collect(), &term_state.wanted).await?;
         let now = Instant::now().into_std();
-        for (id, address) in &mut reading.addresses {
-            lead.fence
+        for (id, address) in &mut snapshot.addresses {
+            term_state.fence
                 .observe(id, &mut address.association, has_majority, now);
         }
-        Ok(reading)
+        Ok(snapshot)
     }
 
-    /// Moves what has to move and may. Whether all is done; if not, `why` says of each address what holds it.
+    /// Performs the moves that are needed and allowed, and returns whether no early recheck is needed.
+    ///
+    /// For each address that could not move, adds the reason to `blockers`.
     async fn act(
         &self,
-        lead: &mut TermState,
+        term_state: &mut TermState,
         nodes: &BTreeMap<NodeId, Node>,
         has_majority: bool,
-        why: &mut BTreeMap<String, String>,
+        blockers: &mut BTreeMap<String, String>,
     ) -> bool {
-        let mut due = lead.reading.moves(nodes);
+        let mut due = term_state.reading.moves(nodes);
         // Gossip notices a partition late, so a quorum has to confirm the term before every move.
         let has_quorum =
-            has_majority && (due.is_empty() || self.cluster.confirm_term(lead.term).await);
+            has_majority && (due.is_empty() || self.cluster.confirm_term(term_state.term).await);
         let now = Instant::now().into_std();
-        lead.fence.set_quorum(has_quorum, now);
-        let holds_dns = *self.leases_held.borrow() == Some(lead.term);
-        due.retain(|one| {
-            let id = &one.address.id;
-            // Without the second of the two calls it would be nowhere.
-            let refused = lead.refused().filter(|_| one.address.association.is_some());
-            let refused = refused.map(ToString::to_string);
-            let hold = lead.fence.hold(id, holds_dns, lead.lease_ttl, now);
-            let held = refused.or_else(|| hold.map(|hold| hold.to_string()));
-            let may_move = held.is_none();
-            why.extend(held.map(|held| (id.clone(), held)));
+        term_state.fence.set_quorum(has_quorum, now);
+        let holds_dns = *self.leases_held.borrow() == Some(term_state.term);
+        due.retain(|planned| {
+            let id = &planned.address.id;
+            // Without permission to associate the address again, disassociating it would leave it on no node.
+            let denied = term_state.refused().filter(|_| planned.address.association.is_some());
+            let denied = denied.map(ToString::to_string);
+            let hold = term_state.fence.hold(id, holds_dns, term_state.lease_ttl, now);
+            let blocker = denied.or_else(|| hold.map(|hold| hold.to_string()));
+            let may_move = blocker.is_none();
+            blockers.extend(blocker.map(|blocker| (id.clone(), blocker)));
             may_move
         });
-        for one in &due {
-            let id = one.address.id.clone();
-            let cause = lead.begun.entry(id);
-            cause.or_insert_with(|| one.cause.to_string());
+        for planned in &due {
+            let id = planned.address.id.clone();
+            let cause = term_state.begun.entry(id);
+            cause.or_insert_with(|| planned.cause.to_string());
         }
-        let ended = join_all(due.iter().map(|one| self.move_one(one))).await;
+        let outcomes = join_all(due.iter().map(|planned| self.move_one(planned))).await;
         let mut is_settled = has_quorum == has_majority;
-        lead.failed = None;
-        for (one, moved) in due.iter().zip(ended) {
-            let Move { address, node, .. } = one;
+        term_state.failed = None;
+        for (planned, outcome) in due.iter().zip(outcomes) {
+            let Move { address, node, .. } = planned;
             is_settled = false;
-            lead.read_at = None;
-            match moved {
+            term_state.read_at = None;
+            match outcome {
                 Moved::There(association) => {
-                    if let Some(known) = lead.reading.addresses.get_mut(&address.id) {
-                        known.association = Some(association.clone());
+                    if let Some(cached) = term_state.reading.addresses.get_mut(&address.id) {
+                        cached.association = Some(association.clone());
                     }
                     let (previous, now) = (address.association.clone(), Instant::now().into_std());
-                    lead.fence.moved(&address.id, previous, association, now);
-                    let cause = lead.begun.remove(&address.id).unwrap_or_default();
+                    term_state.fence.moved(&address.id, previous, association, now);
+                    let cause = term_state.begun.remove(&address.id).unwrap_or_default();
                     tracing::info!(address = %address.address, %node, cause, "moved an Elastic IP");
-                    let placed = Placed {
+                    let placement = Placed {
                         node: Some(node.clone()),
                         since_ms: now_ms(),
                         cause,
                     };
-                    lead.placed.insert(address.address, placed);
+                    term_state.placed.insert(address.address, placement);
                 }
                 Moved::Elsewhere => {
-                    lead.begun.remove(&address.id);
-                    why.insert(address.id.clone(), "another EC2 client is moving it".to_owned());
+                    term_state.begun.remove(&address.id);
+                    blockers.insert(address.id.clone(), "another EC2 client is moving it".to_owned());
                 }
                 Moved::Failed(error) => {
                     tracing::warn!(address = %address.address, %node, %error, "cannot move an Elastic IP");
-                    why.insert(address.id.clone(), error.to_string());
-                    lead.failed = Some(error);
+                    blockers.insert(address.id.clone(), error.to_string());
+                    term_state.failed = Some(error);
                 }
             }
         }
         is_settled
     }
 
-    async fn move_one(&self, one: &Move) -> Moved {
-        if let Err(error) = self.ec2.release(&one.address).await {
+    async fn move_one(&self, planned: &Move) -> Moved {
+        if let Err(error) = self.ec2.release(&planned.address).await {
             return Moved::Failed(error);
         }
-        match self.ec2.associate(&one.address, &one.to).await {
+        match self.ec2.associate(&planned.address, &planned.to).await {
             Ok(Some(association)) => Moved::There(association),
             Ok(None) => Moved::Elsewhere,
             Err(error) => Moved::Failed(error),
         }
     }
 
-    /// Finds out whether addresses may be moved, before one has to be.
-    async fn ask_permission(&self, lead: &mut TermState) {
-        let is_recent = lead.asked.as_ref().is_some_and(|(at, refused)| {
-            let pause = if refused.is_some() {
+    /// Checks with a dry run that moves are permitted, so that a missing permission is reported before a failover.
+    async fn ask_permission(&self, term_state: &mut TermState) {
+        let is_recent = term_state.asked.as_ref().is_some_and(|(at, denied)| {
+            let interval = if denied.is_some() {
                 REFUSED
             } else {
                 PERMITTED
             };
-            at.elapsed() < pause
+            at.elapsed() < interval
         });
         if is_recent {
             return;
         }
-        let Some((address, place)) = lead.reading.sample_move() else {
+        let Some((address, target)) = term_state.reading.sample_move() else {
             return;
         };
-        let refused = self.ec2.may_move(address, place).await.err();
-        let refused = refused.filter(|error| matches!(error, SourceError::Refused { .. }));
-        // Of one that is nowhere only half of it can be asked.
-        if refused.is_some() || address.association.is_some() {
-            lead.asked = Some((Instant::now(), refused));
+        let denied = self.ec2.may_move(address, target).await.err();
+        let denied = denied.filter(|error| matches!(error, SourceError::Refused { .. }));
+        // An unassociated address cannot test the permission to disassociate, so that success is not cached.
+        if denied.is_some() || address.association.is_some() {
+            term_state.asked = Some((Instant::now(), denied));
         }
     }
 
-    /// Tells everybody where the addresses are, and what is wrong.
+    /// Publishes the placement of the Elastic IPs and any conditions in this node's report.
     fn tell(
         &mut self,
-        lead: &mut TermState,
+        term_state: &mut TermState,
         view: &View,
         nodes: &BTreeMap<NodeId, Node>,
-        why: &BTreeMap<String, String>,
+        blockers: &BTreeMap<String, String>,
         error: Option<&SourceError>,
     ) {
-        let stranded = lead.reading.stranded(nodes);
-        // What no address needs yet is no reason to have another node lead.
-        let needed = lead.refused().filter(|_| !stranded.is_empty());
-        let failed = error.or(lead.failed.as_ref()).or(needed);
-        let inability = failed.and_then(Inability::of_aws);
+        let stranded = term_state.reading.stranded(nodes);
+        // A missing permission is no reason to hand over leadership until an address needs to move.
+        let blocking_denial = term_state.refused().filter(|_| !stranded.is_empty());
+        let failure = error.or(term_state.failed.as_ref()).or(blocking_denial);
+        let inability = failure.and_then(Inability::of_aws);
         let inaccessible = inability.map(|inability| (String::new(), inability));
         self.fitness
             .set_inaccessible(ResourceKind::ElasticIps, inaccessible.into_iter().collect());
-        let error = failed.or(lead.refused());
+        let error = failure.or(term_state.refused());
         let stranded = stranded.into_iter().map(|(id, address)| {
-            let why = why.get(&id).cloned().or(error.map(ToString::to_string));
-            let none = || "no load balancer in service has a free secondary private IP for it".to_owned();
-            (address.to_string(), why.unwrap_or_else(none))
+            let reason = blockers.get(&id).cloned().or(error.map(ToString::to_string));
+            let no_capacity = || "no load balancer in service has a free secondary private IP for it".to_owned();
+            (address.to_string(), reason.unwrap_or_else(no_capacity))
         });
         let stranded: Vec<_> = stranded.collect();
         let obstacles: Vec<_> = match error {
-            Some(error) => lead
+            Some(error) => term_state
                 .wanted
                 .iter()
                 .map(|id| (id.clone(), error.to_string()))
                 .collect(),
-            None => lead.reading.obstacles(nodes, &lead.wanted),
+            None => term_state.reading.obstacles(nodes, &term_state.wanted),
         };
         self.troubles.tell(&with_reasons([
             (MachineTrouble::Stranded, &stranded[..]),
             (MachineTrouble::Immovable, &obstacles[..]),
         ]));
-        if lead.read_at.is_none() && lead.placed.is_empty() {
+        if term_state.read_at.is_none() && term_state.placed.is_empty() {
             return;
         }
-        let placed = lead.reading.addresses.values().map(|address| {
-            let node = lead.reading.holder(address, nodes).cloned();
-            (address.address, placed(lead, view, address.address, node))
+        let placements = term_state.reading.addresses.values().map(|address| {
+            let node = term_state.reading.holder(address, nodes).cloned();
+            (address.address, placed(term_state, view, address.address, node))
         });
-        let placed: BTreeMap<_, _> = placed.collect();
+        let placements: BTreeMap<_, _> = placements.collect();
         if view
             .own()
-            .is_none_or(|own| own.report.elastic_ips != placed)
+            .is_none_or(|own| own.report.elastic_ips != placements)
         {
-            let placed = placed.clone();
-            self.cluster.report(|report| report.elastic_ips = placed);
+            let placements = placements.clone();
+            self.cluster.report(|report| report.elastic_ips = placements);
         }
-        lead.placed = placed;
+        term_state.placed = placements;
     }
 }
 
-/// Since when `address` is at `node`, and why: as this leader knows, or else one before it.
-fn placed(lead: &TermState, view: &View, address: Ipv4Addr, node: Option<NodeId>) -> Placed {
+/// Returns when and why `address` moved to `node`, from this leader's records or an earlier leader's report.
+fn placed(term_state: &TermState, view: &View, address: Ipv4Addr, node: Option<NodeId>) -> Placed {
     let reports = view.members.iter().map(|member| &member.report.elastic_ips);
-    let told = reports.filter_map(|told| told.get(&address));
-    let known = lead.placed.get(&address).into_iter().chain(told);
-    let known = known.filter(|known| known.node == node);
-    let known = known.max_by_key(|known| known.since_ms).cloned();
-    known.unwrap_or_else(|| Placed {
+    let reported = reports.filter_map(|reported| reported.get(&address));
+    let placement = term_state.placed.get(&address).into_iter().chain(reported);
+    let placement = placement.filter(|placement| placement.node == node);
+    let placement = placement.max_by_key(|placement| placement.since_ms).cloned();
+    placement.unwrap_or_else(|| Placed {
         node,
         since_ms: now_ms(),
         cause: String::new(),
@@ -391,10 +391,10 @@ impl LeaderTask for ElasticIpController {
 
     async fn changed(&mut self) {
         let drained = drained(&self.renderer.fleet.overrides);
-        let seen = &self.seen;
-        let looks_otherwise = |view: &Arc<View>| ServiceState::of(view, &drained) != *seen;
+        let observed = &self.seen;
+        let has_changed = |view: &Arc<View>| ServiceState::of(view, &drained) != *observed;
         tokio::select! {
-            () = watch_for(&mut self.view, looks_otherwise) => {}
+            () = watch_for(&mut self.view, has_changed) => {}
             Ok(()) = self.spec.changed() => {}
             Ok(()) = self.overridden.changed() => {}
             else => std::future::pending().await,
@@ -414,11 +414,11 @@ impl LeaderTask for ElasticIpController {
     }
 
     async fn lead(&mut self, term: Term, view: &View) -> Outcome {
-        let mut lead = match self.prepare(term) {
-            Ok(lead) => lead,
+        let mut term_state = match self.prepare(term) {
+            Ok(term_state) => term_state,
             Err(error) => return Outcome::Failed(error),
         };
-        if lead.wanted.is_empty() {
+        if term_state.wanted.is_empty() {
             if view
                 .own()
                 .is_some_and(|own| !own.report.elastic_ips.is_empty())
@@ -426,11 +426,11 @@ impl LeaderTask for ElasticIpController {
                 self.cluster.report(|report| report.elastic_ips.clear());
             }
             self.step_down();
-            self.lead = Some(lead);
+            self.lead = Some(term_state);
             return Outcome::Inert("the spec has no Elastic IPs");
         }
-        let outcome = self.keep(&mut lead, view, &self.seen.clone()).await;
-        self.lead = Some(lead);
+        let outcome = self.keep(&mut term_state, view, &self.seen.clone()).await;
+        self.lead = Some(term_state);
         outcome
     }
 }

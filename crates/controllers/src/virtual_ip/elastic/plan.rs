@@ -1,4 +1,4 @@
-//! Which Elastic IPs move where, and what would be in the way of a move. Pure: values in, values out.
+//! Plans the moves of Elastic IPs, and finds what would prevent a failover. The module performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -10,13 +10,13 @@ use hafleet_model::moving::{self, Cause, Fitness, Host};
 
 use crate::instance::Ec2Instance;
 
-/// A node, as far as it can have addresses.
+/// A node that may hold Elastic IPs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Node {
     pub(super) standing: Standing,
-    /// Whether its agent is heard.
+    /// Whether gossip considers the node's agent live.
     pub(super) is_live: bool,
-    /// Its instance, if it says which.
+    /// The node's EC2 instance, if its agent reports one.
     pub(super) instance: Option<Ec2Instance>,
 }
 
@@ -29,11 +29,11 @@ impl Node {
         }
     }
 
-    /// One in doubt keeps what it has, and gets nothing.
-    fn fitness(&self, has_any: bool) -> Fitness {
+    /// Returns the node's fitness. A node whose health is uncertain keeps its addresses but receives no new ones.
+    fn fitness(&self, holds_any: bool) -> Fitness {
         match self.standing {
             Standing::InService => Fitness::Serves,
-            Standing::Doubtful(_) if has_any => Fitness::Serves,
+            Standing::Doubtful(_) if holds_any => Fitness::Serves,
             Standing::Draining => Fitness::Drained,
             Standing::Doubtful(_) | Standing::Out(_) if self.is_live => Fitness::Fails,
             Standing::Doubtful(_) | Standing::Out(_) => Fitness::Silent,
@@ -41,16 +41,15 @@ impl Node {
     }
 }
 
-/// What EC2 has said.
+/// The state of the Elastic IPs and their possible targets, as EC2 reported it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Reading {
-    /// Those of the spec, by id.
+    /// The spec's Elastic IPs by allocation ID.
     pub(super) addresses: BTreeMap<String, ElasticIp>,
-    /// The private addresses of the nodes.
     pub(super) places: Vec<PrivateAddress>,
 }
 
-/// An address that is not where it should be.
+/// A planned move of an Elastic IP to a private address of `node`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Move {
     pub(super) address: ElasticIp,
@@ -62,35 +61,36 @@ pub(super) struct Move {
 type Nodes = BTreeMap<NodeId, Node>;
 
 impl Reading {
-    /// The node that has `address`.
+    /// Returns the node with which `address` is associated.
     pub(super) fn holder<'n>(&self, address: &ElasticIp, nodes: &'n Nodes) -> Option<&'n NodeId> {
         let instance = address.association.as_ref()?.instance.as_ref()?;
-        let is_there = |node: &&Node| {
-            let own = node.instance.as_ref();
-            own.is_some_and(|own| own.id == *instance)
+        let is_holder = |node: &&Node| {
+            let node_instance = node.instance.as_ref();
+            node_instance.is_some_and(|node_instance| node_instance.id == *instance)
         };
         nodes
             .iter()
-            .find_map(|(id, node)| is_there(&node).then_some(id))
+            .find_map(|(id, node)| is_holder(&node).then_some(id))
     }
 
-    /// Where addresses of the spec are or can be on `node`: never in the place of the instance's own public address, nor of another
-    /// Elastic IP.
+    /// Returns the private addresses of `node` that hold or can hold one of the spec's Elastic IPs.
+    ///
+    /// The instance's own public address and Elastic IPs outside the spec are never displaced.
     fn places(&self, node: &Node) -> impl Iterator<Item = &PrivateAddress> {
         let instance = node.instance.as_ref().map(|instance| instance.id.clone());
-        self.places.iter().filter(move |place| {
-            let is_free = !place.is_primary && place.public.is_none();
-            Some(&place.instance) == instance.as_ref() && (is_free || self.is_taken(place))
+        self.places.iter().filter(move |target| {
+            let is_free = !target.is_primary && target.public.is_none();
+            Some(&target.instance) == instance.as_ref() && (is_free || self.is_taken(target))
         })
     }
 
-    /// Whether an address of the spec is at `place`.
-    fn is_taken(&self, place: &PrivateAddress) -> bool {
+    /// Returns whether one of the spec's Elastic IPs is associated with `target`.
+    fn is_taken(&self, target: &PrivateAddress) -> bool {
         let mut addresses = self.addresses.values();
-        addresses.any(|address| Some(address.address) == place.public)
+        addresses.any(|address| Some(address.address) == target.public)
     }
 
-    /// The nodes with what they can have, and who has which address.
+    /// Returns the planner's input: each node's fitness and capacity, and the holder of each address.
     fn hosts(&self, nodes: &Nodes) -> (BTreeMap<NodeId, Host<String>>, BTreeMap<String, NodeId>) {
         let holders = self.addresses.values().filter_map(|address| {
             let holder = self.holder(address, nodes)?;
@@ -98,35 +98,36 @@ impl Reading {
         });
         let holders: BTreeMap<_, _> = holders.collect();
         let hosts = nodes.iter().map(|(id, node)| {
-            let has = holders.values().filter(|holder| *holder == id).count();
-            let room = match node.standing {
-                Standing::Doubtful(_) => has,
+            let held_count = holders.values().filter(|holder| *holder == id).count();
+            let capacity = match node.standing {
+                Standing::Doubtful(_) => held_count,
                 _ => self.places(node).count(),
             };
-            let regions: BTreeSet<_> = self.places(node).map(|place| &place.region).collect();
-            let reached = self.addresses.values();
-            let reached = reached.filter(|address| regions.contains(&address.region));
+            let regions: BTreeSet<_> = self.places(node).map(|target| &target.region).collect();
+            let reachable = self.addresses.values();
+            let reachable = reachable.filter(|address| regions.contains(&address.region));
             let host = Host {
-                fitness: node.fitness(has > 0),
-                reaches: reached.map(|address| address.id.clone()).collect(),
-                room,
+                fitness: node.fitness(held_count > 0),
+                reaches: reachable.map(|address| address.id.clone()).collect(),
+                room: capacity,
             };
             (id.clone(), host)
         });
         (hosts.collect(), holders)
     }
 
-    /// The moves that bring all to nodes in service. One whose place is not free yet comes later.
+    /// Returns the moves that put all addresses on nodes in service. A move whose target is still occupied is left for
+    /// a later round.
     pub(super) fn moves(&self, nodes: &Nodes) -> Vec<Move> {
         let (hosts, holders) = self.hosts(nodes);
         let mut used = BTreeSet::new();
-        let orders = moving::plan(&hosts, &holders).into_iter();
-        let moves = orders.filter_map(|(id, order)| {
-            let (cause, node) = (order.cause?, order.nodes.into_iter().next()?);
-            let free = |place: &&PrivateAddress| {
-                !self.is_taken(place) && !used.contains(&(place.interface.clone(), place.address))
+        let rankings = moving::plan(&hosts, &holders).into_iter();
+        let moves = rankings.filter_map(|(id, ranking)| {
+            let (cause, node) = (ranking.cause?, ranking.nodes.into_iter().next()?);
+            let is_free = |target: &&PrivateAddress| {
+                !self.is_taken(target) && !used.contains(&(target.interface.clone(), target.address))
             };
-            let to = self.places(nodes.get(&node)?).find(free)?.clone();
+            let to = self.places(nodes.get(&node)?).find(is_free)?.clone();
             used.insert((to.interface.clone(), to.address));
             let address = self.addresses.get(&id)?.clone();
             Some(Move {
@@ -142,16 +143,16 @@ impl Reading {
     /// Returns an address and a target in its region, for a dry run that checks the permissions.
     pub(super) fn sample_move(&self) -> Option<(&ElasticIp, &PrivateAddress)> {
         let pairs = self.addresses.values().filter_map(|address| {
-            let place = self
+            let target = self
                 .places
                 .iter()
-                .find(|place| place.region == address.region);
-            Some((address, place?))
+                .find(|target| target.region == address.region);
+            Some((address, target?))
         });
         pairs.max_by_key(|(address, _)| address.association.is_some())
     }
 
-    /// Addresses that are at no node in service.
+    /// Returns the allocation ID and IP of each address that is not on a node in service.
     pub(super) fn stranded(&self, nodes: &Nodes) -> Vec<(String, Ipv4Addr)> {
         let stranded = self.addresses.values().filter(|address| {
             let holder = self.holder(address, nodes).and_then(|id| nodes.get(id));
@@ -162,44 +163,45 @@ impl Reading {
             .collect()
     }
 
-    /// What would keep addresses in `wanted` from a node, should others fail: what that is about, and why.
+    /// Returns the misconfigurations that would prevent a failover of `allocation_ids`, as pairs of an allocation or
+    /// node ID and a reason.
     pub(super) fn obstacles(
         &self,
         nodes: &Nodes,
-        wanted: &BTreeSet<String>,
+        allocation_ids: &BTreeSet<String>,
     ) -> Vec<(String, String)> {
-        let missing = wanted
+        let missing = allocation_ids
             .iter()
             .filter(|id| !self.places.is_empty() && !self.addresses.contains_key(*id))
             .map(|id| {
-                let why = "the account has no such Elastic IP in the load balancers' region";
-                (id.clone(), why.to_owned())
+                let reason = "the account has no such Elastic IP in the load balancers' region";
+                (id.clone(), reason.to_owned())
             });
-        let own = |node: &Node| {
+        let has_public_ip = |node: &Node| {
             let instance = &node.instance.as_ref()?.id;
-            let mut places = self.places.iter();
-            let first = places.find(|place| place.is_primary && place.instance == *instance)?;
-            Some(first.public.is_some())
+            let mut private_addresses = self.places.iter();
+            let primary = private_addresses.find(|target| target.is_primary && target.instance == *instance)?;
+            Some(primary.public.is_some())
         };
-        let have_own = nodes.values().any(|node| own(node) == Some(true));
+        let any_has_public_ip = nodes.values().any(|node| has_public_ip(node) == Some(true));
         let live = nodes.iter().filter(|(_, node)| node.is_live);
         let nodes = live.filter_map(|(id, node)| {
-            let room = self.places(node).count();
-            let why = if node.instance.is_none() {
+            let capacity = self.places(node).count();
+            let reason = if node.instance.is_none() {
                 "EC2 instance unknown; set `instance` in the node's agent.toml".to_owned()
-            } else if room < wanted.len() {
+            } else if capacity < allocation_ids.len() {
                 format!(
-                    "can hold only {room} of the spec's {} Elastic IPs; each needs a secondary \
+                    "can hold only {capacity} of the spec's {} Elastic IPs; each needs a secondary \
                      private IP on the instance",
-                    wanted.len()
+                    allocation_ids.len()
                 )
-            } else if have_own && own(node) == Some(false) {
+            } else if any_has_public_ip && has_public_ip(node) == Some(false) {
                 "the instance has lost its own public address and cannot reach the internet without an Elastic IP"
                     .to_owned()
             } else {
                 return None;
             };
-            Some((id.to_string(), why))
+            Some((id.to_string(), reason))
         });
         missing.chain(nodes).collect()
     }

@@ -22,7 +22,7 @@ fn node(name: &str, standing: Standing) -> (NodeId, Node) {
     (id(name), node)
 }
 
-/// The first private address of a node, and so many more.
+/// Returns a node's primary private address and `spare` secondary addresses.
 fn places(name: &str, spare: u8) -> Vec<PrivateAddress> {
     let places = (0..=spare).map(|number| PrivateAddress {
         region: "eu-west-1".into(),
@@ -35,9 +35,9 @@ fn places(name: &str, spare: u8) -> Vec<PrivateAddress> {
     places.collect()
 }
 
-/// Addresses `a`, `b` … with who has them, and the places of `lb1` to `lb3`.
+/// Builds a snapshot of the nodes `lb1` to `lb3`, with the Elastic IPs `a`, `b`, … associated with `holders`.
 fn reading(holders: &[Option<&str>], spare: u8) -> Reading {
-    let mut places: Vec<_> = ["lb1", "lb2", "lb3"]
+    let mut targets: Vec<_> = ["lb1", "lb2", "lb3"]
         .into_iter()
         .flat_map(|name| places(name, spare))
         .collect();
@@ -45,9 +45,9 @@ fn reading(holders: &[Option<&str>], spare: u8) -> Reading {
     for (number, (holder, id)) in (1..).zip(holders.iter().zip('a'..)) {
         let address = Ipv4Addr::new(192, 0, 2, number);
         let instance = holder.map(|holder| format!("i-{holder}"));
-        let mut free = places.iter_mut().filter(|place| place.public.is_none());
-        if let Some(place) = free.find(|place| Some(&place.instance) == instance.as_ref()) {
-            place.public = Some(address);
+        let mut free = targets.iter_mut().filter(|target| target.public.is_none());
+        if let Some(target) = free.find(|target| Some(&target.instance) == instance.as_ref()) {
+            target.public = Some(address);
         }
         let association = instance.map(|instance| Association {
             id: format!("at-{instance}"),
@@ -61,15 +61,15 @@ fn reading(holders: &[Option<&str>], spare: u8) -> Reading {
         };
         addresses.insert(id.to_string(), address);
     }
-    Reading { addresses, places }
+    Reading { addresses, places: targets }
 }
 
-/// Who gets what, and why.
-fn moves(reading: &Reading, nodes: &Nodes) -> Vec<(String, String, String)> {
-    let moves = reading.moves(nodes).into_iter().map(|one| {
-        assert_eq!(one.to.instance, format!("i-{}", one.node));
-        assert_eq!((one.to.is_primary, one.to.public), (false, None));
-        (one.address.id, one.node.to_string(), one.cause.to_string())
+/// Returns the allocation ID, target node and cause of each planned move.
+fn moves(snapshot: &Reading, nodes: &Nodes) -> Vec<(String, String, String)> {
+    let moves = snapshot.moves(nodes).into_iter().map(|planned| {
+        assert_eq!(planned.to.instance, format!("i-{}", planned.node));
+        assert_eq!((planned.to.is_primary, planned.to.public), (false, None));
+        (planned.address.id, planned.node.to_string(), planned.cause.to_string())
     });
     moves.collect()
 }
@@ -81,26 +81,26 @@ fn all_serve() -> Nodes {
 }
 
 #[test]
-fn addresses_leave_who_is_drained_or_gone_and_stay_with_who_is_in_doubt() {
-    let reading = reading(&[Some("lb1"), Some("lb2"), None], 3);
-    let expected = |id: &str, to: &str, why: &str| (id.to_owned(), to.to_owned(), why.to_owned());
+fn addresses_leave_drained_and_failed_nodes_but_not_uncertain_ones() {
+    let snapshot = reading(&[Some("lb1"), Some("lb2"), None], 3);
+    let expected = |id: &str, to: &str, reason: &str| (id.to_owned(), to.to_owned(), reason.to_owned());
     let free = expected("c", "lb3", "no node had it");
-    assert_eq!(moves(&reading, &all_serve()), std::slice::from_ref(&free));
-    for (standing, why) in [
+    assert_eq!(moves(&snapshot, &all_serve()), std::slice::from_ref(&free));
+    for (standing, reason) in [
         (Standing::Draining, "lb1 is drained"),
         (Standing::Out("silent"), "lb1 is silent"),
         (Standing::Out("down"), "HAProxy of lb1 does not serve"),
     ] {
         let mut nodes = all_serve();
         nodes.extend([node("lb1", standing)]);
-        let found = moves(&reading, &nodes);
+        let actual = moves(&snapshot, &nodes);
         assert!(
-            found
+            actual
                 .iter()
-                .any(|(id, to, found)| id == "a" && to != "lb1" && found == why),
-            "{found:?}"
+                .any(|(id, to, actual)| id == "a" && to != "lb1" && actual == reason),
+            "{actual:?}"
         );
-        assert_eq!(reading.stranded(&nodes).len(), 2, "a and c");
+        assert_eq!(snapshot.stranded(&nodes).len(), 2, "a and c");
     }
     let mut nodes = all_serve();
     nodes.extend([
@@ -108,57 +108,57 @@ fn addresses_leave_who_is_drained_or_gone_and_stay_with_who_is_in_doubt() {
         node("lb3", Standing::Doubtful("")),
     ]);
     assert_eq!(
-        moves(&reading, &nodes),
+        moves(&snapshot, &nodes),
         [expected("c", "lb2", "no node had it")]
     );
 }
 
 #[test]
-fn two_addresses_get_two_places_and_none_that_is_taken() {
-    let two = reading(&[Some("lb1"), Some("lb1"), Some("lb2")], 3);
+fn moves_use_distinct_free_targets() {
+    let roomy = reading(&[Some("lb1"), Some("lb1"), Some("lb2")], 3);
     let mut nodes = all_serve();
     nodes.extend([
         node("lb1", Standing::Draining),
         node("lb3", Standing::Draining),
     ]);
-    let moves = two.moves(&nodes);
-    let to: BTreeSet<_> = moves.iter().map(|one| one.to.address).collect();
+    let moves = roomy.moves(&nodes);
+    let to: BTreeSet<_> = moves.iter().map(|planned| planned.to.address).collect();
     assert_eq!((moves.len(), to.len()), (2, 2), "{moves:?}");
 
-    let narrow = reading(&[Some("lb1"), Some("lb2")], 1);
-    assert!(narrow.moves(&nodes).is_empty(), "lb2 has no free private address");
+    let full = reading(&[Some("lb1"), Some("lb2")], 1);
+    assert!(full.moves(&nodes).is_empty(), "lb2 has no free private address");
     assert_eq!(
-        narrow.stranded(&nodes),
+        full.stranded(&nodes),
         [("a".to_owned(), Ipv4Addr::new(192, 0, 2, 1))]
     );
 }
 
 #[test]
-fn what_would_be_in_the_way_is_said_before() {
-    let wanted: BTreeSet<String> = ["a", "b", "x"].map(str::to_owned).into();
-    let mut reading = reading(&[Some("lb1"), None], 3);
-    let lost = reading.places.iter_mut();
-    for place in lost.filter(|place| place.instance == "i-lb3") {
-        place.public = None;
+fn failover_obstacles_are_reported_in_advance() {
+    let allocation_ids: BTreeSet<String> = ["a", "b", "x"].map(str::to_owned).into();
+    let mut snapshot = reading(&[Some("lb1"), None], 3);
+    let lost = snapshot.places.iter_mut();
+    for target in lost.filter(|target| target.instance == "i-lb3") {
+        target.public = None;
     }
-    reading
+    snapshot
         .places
-        .retain(|place| place.instance != "i-lb2" || place.is_primary);
+        .retain(|target| target.instance != "i-lb2" || target.is_primary);
     let mut nodes = all_serve();
-    let nameless = Node {
+    let without_instance = Node {
         instance: None,
         ..nodes[&id("lb1")].clone()
     };
-    nodes.insert(id("lb4"), nameless);
-    let found = reading.obstacles(&nodes, &wanted);
+    nodes.insert(id("lb4"), without_instance);
+    let obstacles = snapshot.obstacles(&nodes, &allocation_ids);
     let expected = [
         ("x", "no such Elastic IP"),
         ("lb2", "only 0 of the spec's 3"),
         ("lb3", "lost its own public address"),
         ("lb4", "set `instance`"),
     ];
-    assert_eq!(found.len(), expected.len(), "{found:?}");
-    for ((about, why), (node, words)) in found.iter().zip(expected) {
-        assert!(about == node && why.contains(words), "{about}: {why}");
+    assert_eq!(obstacles.len(), expected.len(), "{obstacles:?}");
+    for ((subject, reason), (node, fragment)) in obstacles.iter().zip(expected) {
+        assert!(subject == node && reason.contains(fragment), "{subject}: {reason}");
     }
 }

@@ -22,21 +22,21 @@ pub(super) async fn read(
             .or_default()
             .insert(instance.id);
     }
-    let mut reading = Reading::default();
+    let mut snapshot = Reading::default();
     for (region, instances) in &regions {
         let region = region.as_deref();
-        let (addresses, places) = try_join(
+        let (addresses, private_addresses) = try_join(
             ec2.elastic_ips(region, ids),
             ec2.private_addresses(region, instances),
         )
         .await?;
         let addresses = addresses.into_iter();
-        reading
+        snapshot
             .addresses
             .extend(addresses.map(|address| (address.id.clone(), address)));
-        reading.places.extend(places);
+        snapshot.places.extend(private_addresses);
     }
-    Ok(reading)
+    Ok(snapshot)
 }
 
 /// Checks with dry runs that this node may move the Elastic IPs with the allocation `ids`.
@@ -49,8 +49,8 @@ pub(crate) async fn check_access(
         .members
         .iter()
         .filter_map(|member| Ec2Instance::of(&member.report));
-    let reading = read(ec2, instances.collect(), ids).await?;
-    match reading.sample_move() {
+    let snapshot = read(ec2, instances.collect(), ids).await?;
+    match snapshot.sample_move() {
         Some((address, target)) => ec2.may_move(address, target).await,
         None => Ok(()),
     }

@@ -23,28 +23,29 @@ use super::files::{Files, by_address, put};
 use super::keepalived::{Reached, configuration, place};
 use crate::virtual_ip::status::holders_of;
 
-/// How soon a moved address is told.
+/// The interval bounds the delay before a VIP move is reported.
 pub const PACE: Pace = Pace::every_ms(500).backoff_ms(1_000, 10_000);
-/// A node gets no address for balance before keepalived has run there for so long: it might end again and again.
+/// VIPs are not rebalanced to a node until its supervisor has run for this long, in case it is in a crash loop.
 const PROVED: Duration = Duration::from_secs(10);
-/// So long after an address has moved it may become clearer why, in milliseconds.
+/// For this long after a VIP has moved, newer gossip may still correct the recorded cause.
 const CLEARING_MS: i64 = 10_000;
 
-/// How often a spec without such addresses is looked at, when it has not changed.
+/// The polling interval while the spec has no VIPs.
 const IDLE: Duration = Duration::from_secs(60);
 
-/// Why this node can take over no addresses, for whoever tells what is wrong with the machine.
+/// The VIPs that this node cannot take over because no supervisor runs, as a comma-separated list for the node's
+/// conditions.
 pub type Trouble = Arc<Mutex<Option<String>>>;
 
-/// What is known of an address while another node has it.
+/// The last known state of a VIP on another node, kept to explain a later move to this node.
 #[derive(Debug, Clone)]
 struct Elsewhere {
     holder: NodeId,
-    /// Why it is to move here.
+    /// The cause of a planned move to this node.
     planned: Option<Cause>,
 }
 
-/// Has this node take part in moving them.
+/// The control loop that configures keepalived and sets this node's VRRP priorities.
 pub struct VrrpController {
     fleet: Fleet,
     files: Files,
@@ -53,9 +54,9 @@ pub struct VrrpController {
     spec: watch::Receiver<Option<Arc<Document>>>,
     overridden: watch::Receiver<Option<Arc<Document>>>,
     started_ms: i64,
-    /// The spec has none, and nothing is left of earlier ones.
+    /// Whether the spec has no VIPs and the configuration for earlier VIPs has been removed.
     is_idle: bool,
-    /// Since when keepalived is looked after.
+    /// The time since which the supervisor has been seen running.
     runs_since: Option<Instant>,
     elsewhere: BTreeMap<IpAddr, Elsewhere>,
     had: BTreeMap<IpAddr, Had>,
@@ -63,7 +64,7 @@ pub struct VrrpController {
 
 impl VrrpController {
     /// Creates the controller, which keeps its files in `data_dir`.
-    pub fn new(fleet: Fleet, data_dir: &Path, trouble: Trouble) -> Self {
+    pub fn new(fleet: Fleet, data_dir: &Path, unsupervised: Trouble) -> Self {
         let (cluster, files) = (&fleet.cluster, Files::of(data_dir));
         Self {
             view: cluster.view(),
@@ -72,7 +73,7 @@ impl VrrpController {
             fleet,
             had: by_address(&files.causes()),
             files,
-            trouble,
+            trouble: unsupervised,
             started_ms: now_ms(),
             is_idle: false,
             runs_since: None,
@@ -80,104 +81,104 @@ impl VrrpController {
         }
     }
 
-    fn take_part(&mut self, wanted: &[(IpAddr, u8)]) -> Result<(), String> {
+    fn take_part(&mut self, desired: &[(IpAddr, u8)]) -> Result<(), String> {
         let view = Arc::clone(&self.view.borrow_and_update());
         let networks = Networks::read();
-        let reached = wanted.iter().filter_map(|(address, id)| {
+        let vips = desired.iter().filter_map(|(address, id)| {
             let interface = networks.interface(*address)?.to_owned();
             let (address, id) = (*address, *id);
-            // keepalived would take it off the interface.
+            // Skip a node's own address, which keepalived would remove from the interface.
             owner(&view, address).is_none().then_some(Reached {
                 address,
                 id,
                 interface,
             })
         });
-        let reached: Vec<_> = reached.collect();
-        let told = self.tell_keepalived(&reached);
-        let runs = !reached.is_empty() && is_in_use(self.files.directory());
-        self.runs_since = runs.then(|| self.runs_since.unwrap_or_else(Instant::now));
-        let missing = (!reached.is_empty() && !runs).then(|| {
-            let addresses = reached.iter().map(|one| one.address.to_string());
+        let vips: Vec<_> = vips.collect();
+        let write_result = self.tell_keepalived(&vips);
+        let is_supervised = !vips.is_empty() && is_in_use(self.files.directory());
+        self.runs_since = is_supervised.then(|| self.runs_since.unwrap_or_else(Instant::now));
+        let unsupervised = (!vips.is_empty() && !is_supervised).then(|| {
+            let addresses = vips.iter().map(|vip| vip.address.to_string());
             addresses.collect::<Vec<_>>().join(", ")
         });
-        *self.trouble.lock() = missing;
-        told?;
+        *self.trouble.lock() = unsupervised;
+        write_result?;
         let drained = self.fleet.overrides.holding().nodes;
         let drained: BTreeSet<_> = drained.into_keys().collect();
         let hosts = hosts(&view, &drained);
-        self.had = self.had_now(&reached, &hosts);
-        self.report(&reached);
-        self.take_places(&reached, &view, &hosts, drained.contains(&self.fleet.node))
+        self.had = self.had_now(&vips, &hosts);
+        self.report(&vips);
+        self.take_places(&vips, &view, &hosts, drained.contains(&self.fleet.node))
             .map_err(|error| format!("cannot write the VRRP priorities: {error}"))
     }
 
-    fn tell_keepalived(&self, reached: &[Reached]) -> Result<(), String> {
+    fn tell_keepalived(&self, vips: &[Reached]) -> Result<(), String> {
         let path = self.files.configuration();
-        let told = || -> io::Result<()> {
-            let mut gone = self.files.places();
-            gone.retain(|known| !reached.iter().any(|one| one.address == *known));
-            if reached.is_empty() {
+        let write = || -> io::Result<()> {
+            let mut obsolete = self.files.places();
+            obsolete.retain(|address| !vips.iter().any(|vip| vip.address == *address));
+            if vips.is_empty() {
                 match file::remove(&path) {
                     Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                     _ => {}
                 }
             } else {
                 file::make_directory(self.files.directory())?;
-                for one in reached {
-                    let file = self.files.place(one.address);
+                for vip in vips {
+                    let file = self.files.place(vip.address);
                     if !file.exists() {
                         put(&file, place(None, false))?;
                     }
                 }
-                let text = configuration(&self.files, reached).map_err(io::Error::other)?;
+                let text = configuration(&self.files, vips).map_err(io::Error::other)?;
                 put(&path, &text)?;
             }
-            gone.into_iter()
+            obsolete.into_iter()
                 .try_for_each(|address| file::remove(&self.files.place(address)))
         };
-        told().map_err(|error| format!("{}: {error}", path.display()))
+        write().map_err(|error| format!("{}: {error}", path.display()))
     }
 
-    /// What this machine has of what it can have, since when and why.
+    /// Returns the VIPs that this machine holds, with the time and cause of each move.
     fn had_now(
         &self,
-        reached: &[Reached],
+        vips: &[Reached],
         hosts: &BTreeMap<NodeId, Host<IpAddr>>,
     ) -> BTreeMap<IpAddr, Had> {
         let times: BTreeMap<IpAddr, i64> = by_address(&self.files.held());
         let now_ms = now_ms();
-        let had = reached.iter().filter(|one| has_address(one.address));
-        let had = had.map(|one| {
-            let known = self.had.get(&one.address);
-            let since_ms = times.get(&one.address).copied();
-            let since_ms = since_ms.or(known.map(|known| known.since_ms));
+        let held = vips.iter().filter(|vip| has_address(vip.address));
+        let held = held.map(|vip| {
+            let recorded = self.had.get(&vip.address);
+            let since_ms = times.get(&vip.address).copied();
+            let since_ms = since_ms.or(recorded.map(|recorded| recorded.since_ms));
             let since_ms = since_ms.unwrap_or(now_ms);
-            let known = known.filter(|known| known.since_ms == since_ms);
-            let is_clear = now_ms.saturating_sub(since_ms) > CLEARING_MS;
-            let cause = match (known, self.elsewhere.get(&one.address)) {
-                (Some(known), _) if is_clear => known.cause.clone(),
-                (known, Some(before)) => cause(before, hosts, known),
-                (Some(known), None) => known.cause.clone(),
+            let recorded = recorded.filter(|recorded| recorded.since_ms == since_ms);
+            let is_settled = now_ms.saturating_sub(since_ms) > CLEARING_MS;
+            let cause = match (recorded, self.elsewhere.get(&vip.address)) {
+                (Some(recorded), _) if is_settled => recorded.cause.clone(),
+                (recorded, Some(remote)) => cause(remote, hosts, recorded),
+                (Some(recorded), None) => recorded.cause.clone(),
                 (None, None) if since_ms >= self.started_ms => Cause::Free.to_string(),
                 (None, None) => String::new(),
             };
-            (one.address, Had { since_ms, cause })
+            (vip.address, Had { since_ms, cause })
         });
-        had.collect()
+        held.collect()
     }
 
-    fn report(&self, reached: &[Reached]) {
-        let is_proved = self.runs_since.is_some_and(|at| at.elapsed() >= PROVED);
-        let told = reached.iter().filter_map(|one| {
-            let had = self.had.get(&one.address).cloned();
-            (had.is_some() || is_proved).then_some((one.address, had))
+    fn report(&self, vips: &[Reached]) {
+        let is_stable = self.runs_since.is_some_and(|at| at.elapsed() >= PROVED);
+        let reported = vips.iter().filter_map(|vip| {
+            let held = self.had.get(&vip.address).cloned();
+            (held.is_some() || is_stable).then_some((vip.address, held))
         });
-        let told: BTreeMap<_, _> = told.collect();
-        let known = self.view.borrow();
-        if known.own().is_none_or(|own| own.report.moving != told) {
-            drop(known);
-            self.fleet.cluster.report(|report| report.moving = told);
+        let reported: BTreeMap<_, _> = reported.collect();
+        let view = self.view.borrow();
+        if view.own().is_none_or(|own| own.report.moving != reported) {
+            drop(view);
+            self.fleet.cluster.report(|report| report.moving = reported);
         }
         let text = serde_json::to_string(&self.had).unwrap_or_default();
         if let Err(error) = put(&self.files.causes(), &text) {
@@ -185,50 +186,50 @@ impl VrrpController {
         }
     }
 
-    /// Takes this node's place for each address that one node has. While nobody has it, or two have, VRRP decides by the places that
-    /// there are.
+    /// Writes this node's rank for each VIP that has exactly one holder. With no holder or several, VRRP decides by the
+    /// existing ranks.
     fn take_places(
         &mut self,
-        reached: &[Reached],
+        vips: &[Reached],
         view: &View,
         hosts: &BTreeMap<NodeId, Host<IpAddr>>,
         is_drained: bool,
     ) -> io::Result<()> {
         let mut holders = BTreeMap::new();
-        for one in reached {
-            let others = holders_of(view, one.address).filter(|member| !member.is_self);
+        for vip in vips {
+            let others = holders_of(view, vip.address).filter(|member| !member.is_self);
             let ids = others.map(|member| &member.report.id);
-            let own = self
+            let local = self
                 .had
-                .contains_key(&one.address)
+                .contains_key(&vip.address)
                 .then_some(&self.fleet.node);
-            let ids: Vec<_> = ids.chain(own).cloned().collect();
+            let ids: Vec<_> = ids.chain(local).cloned().collect();
             if let [holder] = ids.as_slice() {
-                holders.insert(one.address, holder.clone());
+                holders.insert(vip.address, holder.clone());
             }
         }
-        let is_settled = holders.len() == reached.len();
+        let is_settled = holders.len() == vips.len();
         let plan = moving::plan(hosts, &holders);
-        for one in reached {
-            let order = plan.get(&one.address);
-            let holder = holders.get(&one.address);
+        for vip in vips {
+            let ranking = plan.get(&vip.address);
+            let holder = holders.get(&vip.address);
             if let Some(holder) = holder.filter(|holder| **holder != self.fleet.node) {
-                let planned = order.filter(|order| order.nodes.first() == Some(&self.fleet.node));
-                let elsewhere = Elsewhere {
+                let planned = ranking.filter(|ranking| ranking.nodes.first() == Some(&self.fleet.node));
+                let remote = Elsewhere {
                     holder: holder.clone(),
-                    planned: planned.and_then(|order| order.cause.clone()),
+                    planned: planned.and_then(|ranking| ranking.cause.clone()),
                 };
-                self.elsewhere.insert(one.address, elsewhere);
+                self.elsewhere.insert(vip.address, remote);
             }
-            let is_due = |order: &&Order| {
-                holder.is_some() && (is_settled || !matches!(order.cause, Some(Cause::Balance(_))))
+            let is_due = |ranking: &&Order| {
+                holder.is_some() && (is_settled || !matches!(ranking.cause, Some(Cause::Balance(_))))
             };
-            let own = match order.filter(is_due) {
-                Some(order) => order.nodes.iter().position(|node| *node == self.fleet.node),
+            let rank = match ranking.filter(is_due) {
+                Some(ranking) => ranking.nodes.iter().position(|node| *node == self.fleet.node),
                 None if is_drained => None,
                 None => continue,
             };
-            put(&self.files.place(one.address), place(own, is_drained))?;
+            put(&self.files.place(vip.address), place(rank, is_drained))?;
         }
         Ok(())
     }
@@ -252,38 +253,38 @@ impl Reconcile for VrrpController {
         let Some(spec) = self.fleet.specs.newest() else {
             return Outcome::Inert("there is no spec");
         };
-        let wanted: Vec<_> = spec.spec.virtual_routers().collect();
-        self.is_idle = wanted.is_empty() && (self.is_idle || !self.files.configuration().exists());
+        let desired: Vec<_> = spec.spec.virtual_routers().collect();
+        self.is_idle = desired.is_empty() && (self.is_idle || !self.files.configuration().exists());
         if self.is_idle {
             return Outcome::later(IDLE, "the spec has no VIPs");
         }
-        match self.take_part(&wanted) {
+        match self.take_part(&desired) {
             Err(reason) => Outcome::Failed(reason),
             Ok(()) => Outcome::Done,
         }
     }
 }
 
-/// Why this node has an address that another had `before`. It may have been told already, as `known`.
+/// Explains why a VIP moved here from `previous`. `recorded` holds the cause that was already reported, if any.
 fn cause(
-    before: &Elsewhere,
+    previous: &Elsewhere,
     hosts: &BTreeMap<NodeId, Host<IpAddr>>,
-    known: Option<&Had>,
+    recorded: Option<&Had>,
 ) -> String {
-    let holder = &before.holder;
+    let holder = &previous.holder;
     let fitness = hosts
         .get(holder)
         .map_or(Fitness::Silent, |host| host.fitness);
-    match (&before.planned, fitness, known) {
+    match (&previous.planned, fitness, recorded) {
         (Some(planned), ..) => planned.to_string(),
-        (None, Fitness::Serves, Some(known)) => known.cause.clone(),
-        // keepalived has noticed before the agents.
+        (None, Fitness::Serves, Some(recorded)) => recorded.cause.clone(),
+        // keepalived detected the failure before gossip did.
         (None, Fitness::Serves, None) => Cause::Unfit(holder.clone(), Fitness::Silent).to_string(),
         (None, fitness, _) => Cause::Unfit(holder.clone(), fitness).to_string(),
     }
 }
 
-/// The nodes that can have addresses, as they say themselves.
+/// Returns each member's fitness and the VIPs that it reports being able to hold.
 fn hosts(view: &View, drained: &BTreeSet<NodeId>) -> BTreeMap<NodeId, Host<IpAddr>> {
     let members = view.members.iter().filter(|member| member.is_counted);
     let hosts = members.map(|member| {
@@ -291,7 +292,8 @@ fn hosts(view: &View, drained: &BTreeSet<NodeId>) -> BTreeMap<NodeId, Host<IpAdd
         let fitness = match member.liveness.is_live() {
             _ if drained.contains(&report.id) => Fitness::Drained,
             false => Fitness::Silent,
-            // One that has just begun says nothing of HAProxy yet.
+            // Only `Down` counts as a failure, because an agent that has just started has not reported HAProxy's health
+            // yet.
             true if report.data_plane.health == DataPlaneHealth::Down => Fitness::Fails,
             true => Fitness::Serves,
         };

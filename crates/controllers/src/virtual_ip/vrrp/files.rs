@@ -1,4 +1,4 @@
-//! What an agent and `hafleet vrrp` tell each other: files, so that neither needs the other to run.
+//! The files through which the agent and the VRRP supervisor communicate, so that each can run without the other.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,12 +10,11 @@ use rustix::fs::FlockOperation;
 
 const PLACE: &str = "place-";
 
-/// Where they are.
+/// The paths in the `vrrp` subdirectory of a node's data directory.
 #[derive(Debug, Clone)]
 pub(crate) struct Files(PathBuf);
 
 impl Files {
-    /// Those of the node whose state is in `data_dir`.
     pub(crate) fn of(data_dir: &Path) -> Self {
         Self(data_dir.join("vrrp"))
     }
@@ -24,22 +23,23 @@ impl Files {
         &self.0
     }
 
-    /// What keepalived reads; none where the node takes part in nothing. The agent writes it.
+    /// Returns the path of keepalived's configuration, which the agent writes. The file is absent if the node can hold
+    /// no VIP.
     pub(super) fn configuration(&self) -> PathBuf {
         self.0.join("keepalived.conf")
     }
 
-    /// Whether HAProxy serves, as a part of the node's priority. `hafleet vrrp` writes it.
+    /// Returns the path of the priority adjustment for HAProxy's health, which the supervisor writes.
     pub(super) fn serves(&self) -> PathBuf {
         self.0.join("serves")
     }
 
-    /// The node's place for `address`, as a part of its priority. The agent writes it.
+    /// Returns the path of the priority adjustment for the node's rank for `address`, which the agent writes.
     pub(super) fn place(&self, address: IpAddr) -> PathBuf {
         self.0.join(format!("{PLACE}{address}"))
     }
 
-    /// The addresses for which the node has a place.
+    /// Returns the VIPs that have a rank file.
     pub(super) fn places(&self) -> Vec<IpAddr> {
         let files = fs::read_dir(&self.0).into_iter().flatten().flatten();
         let names = files.filter_map(|file| file.file_name().into_string().ok());
@@ -48,20 +48,20 @@ impl Files {
             .collect()
     }
 
-    /// The addresses that the machine has, and since when, in milliseconds since 1970. `hafleet vrrp` writes it.
+    /// Returns the path at which the supervisor records each held VIP and when it was acquired, in Unix milliseconds.
     pub(super) fn held(&self) -> PathBuf {
         self.0.join("held.json")
     }
 
-    /// Why it got them, for the agent's next start.
+    /// Returns the path at which the agent records why each VIP moved here, so that the reason survives a restart.
     pub(super) fn causes(&self) -> PathBuf {
         self.0.join("causes.json")
     }
 
-    /// Has [`hafleet_haproxy::is_in_use`] tell that keepalived is looked after, until what is returned is dropped.
+    /// Takes the supervisor's lock, which [`hafleet_haproxy::is_in_use`] detects, until the returned file is dropped.
     ///
     /// # Errors
-    /// When somebody looks after it already, or the system refuses.
+    /// Fails with [`io::ErrorKind::WouldBlock`] if another supervisor holds the lock, or with any other I/O error.
     pub(super) fn hold(&self) -> io::Result<fs::File> {
         file::make_directory(&self.0)?;
         let lock = file::create(&self.0.join("lock"), file::PUBLIC)?;
@@ -70,16 +70,16 @@ impl Files {
     }
 }
 
-/// Writes `text` to `path`, unless that is what it says. Whether it was written.
+/// Writes `text` to `path` unless the file already contains it. Returns whether the file was written.
 pub(super) fn put(path: &Path, text: &str) -> io::Result<bool> {
-    if fs::read(path).is_ok_and(|there| there == text.as_bytes()) {
+    if fs::read(path).is_ok_and(|current| current == text.as_bytes()) {
         return Ok(false);
     }
     file::write(path, text.as_bytes(), file::PUBLIC)?;
     Ok(true)
 }
 
-/// The times in a file that has them by address; none where there is no such file.
+/// Reads a JSON map keyed by IP address. A missing or invalid file yields an empty map.
 pub(super) fn by_address<T: serde::de::DeserializeOwned>(path: &Path) -> BTreeMap<IpAddr, T> {
     let text = fs::read(path).unwrap_or_default();
     serde_json::from_slice(&text).unwrap_or_default()

@@ -1,27 +1,32 @@
-//! What keepalived is told. It follows from the spec and the machine's interfaces alone, so that no node that comes or goes changes it:
-//! what changes is in files whose numbers keepalived adds to its priority (keepalived.conf(5), `track_file`).
+//! Renders keepalived's configuration.
+//!
+//! The configuration depends only on the spec and the machine's interfaces, so membership changes never cause a reload.
+//! Priorities change
+//! through files whose values keepalived adds to the base priority (keepalived.conf(5), `track_file`).
 
 use std::net::IpAddr;
 
 use super::files::Files;
 
-/// A node on which HAProxy serves comes before all on which it does not.
+/// The priority adjustment for a healthy HAProxy. It is large enough to outrank every node without one.
 pub(super) const SERVES: &str = "128\n";
-/// The priority of a node without HAProxy and without a place. With all that is added and taken away it stays within 1 and 254.
+/// The priority of an unranked node without a healthy HAProxy. With any adjustments, the priority stays between 1 and
+/// 254.
 const PRIORITY: u8 = 60;
 
-/// An address that this machine can have.
+/// A VIP that this machine can hold.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Reached {
     pub(super) address: IpAddr,
-    /// Its VRRP id.
+    /// The virtual router ID (VRID).
     pub(super) id: u8,
-    /// The interface that is in its network.
+    /// The interface on the VIP's subnet.
     pub(super) interface: String,
 }
 
-/// What a node adds to its priority, by its place in the order of nodes for an address; none where it has no place. No two of the first
-/// are alike, since all that are alike take an address at once when its node dies.
+/// Returns the priority adjustment for the node's `rank` among the candidates for a VIP.
+///
+/// The top ranks have distinct values, because nodes with equal priority would all claim the VIP when its holder fails.
 pub(super) fn place(place: Option<usize>, is_drained: bool) -> &'static str {
     match place {
         _ if is_drained => "-50\n",
@@ -33,11 +38,11 @@ pub(super) fn place(place: Option<usize>, is_drained: bool) -> &'static str {
     }
 }
 
-/// The file that has keepalived move the addresses that are `reached`.
+/// Renders `keepalived.conf` for `vips`.
 ///
 /// # Errors
-/// When the files are where keepalived cannot name them.
-pub(super) fn configuration(files: &Files, reached: &[Reached]) -> Result<String, String> {
+/// Fails if the directory's path contains characters that keepalived's syntax cannot express.
+pub(super) fn configuration(files: &Files, vips: &[Reached]) -> Result<String, String> {
     let directory = files.directory().display().to_string();
     if directory.contains(|c: char| c.is_control() || "\"\\$~!#".contains(c)) {
         return Err(format!(
@@ -52,12 +57,12 @@ pub(super) fn configuration(files: &Files, reached: &[Reached]) -> Result<String
         "# Written by hafleet.\nglobal_defs {{\n    vrrp_garp_master_refresh 60\n}}\n{}",
         track("serves", &files.serves())
     );
-    for one in reached {
+    for vip in vips {
         let Reached {
             address,
             id,
             interface,
-        } = one;
+        } = vip;
         let family = if address.is_ipv4() { "v4" } else { "v6" };
         text.push_str(&track(
             &format!("place-{family}-{id}"),
@@ -92,25 +97,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn priorities_stay_in_bounds_and_a_node_that_serves_comes_first() {
+    fn priorities_stay_in_range_and_favor_healthy_nodes() {
         let number = |text: &str| text.trim().parse::<i32>().unwrap();
         let base = i32::from(PRIORITY);
-        let places = [Some(0), Some(3), Some(4), None].map(|at| number(place(at, false)));
-        assert_eq!(places, [40, 10, 0, 0]);
+        let adjustments = [Some(0), Some(3), Some(4), None].map(|rank| number(place(rank, false)));
+        assert_eq!(adjustments, [40, 10, 0, 0]);
         let drained = number(place(Some(0), true));
         assert!(base + drained >= 1);
-        assert!(base + places[0] + number(SERVES) <= 254);
-        assert!(base + drained + number(SERVES) > base + places[0]);
+        assert!(base + adjustments[0] + number(SERVES) <= 254);
+        assert!(base + drained + number(SERVES) > base + adjustments[0]);
     }
 
     #[test]
-    fn both_families_may_have_one_id() {
-        let reached = ["192.0.2.10", "2001:db8::a"].map(|address| Reached {
+    fn ipv4_and_ipv6_can_share_a_vrid() {
+        let vips = ["192.0.2.10", "2001:db8::a"].map(|address| Reached {
             address: address.parse().unwrap(),
             id: 10,
             interface: "eth0".into(),
         });
-        let text = configuration(&Files::of(Path::new("/var/lib/hafleet")), &reached).unwrap();
+        let text = configuration(&Files::of(Path::new("/var/lib/hafleet")), &vips).unwrap();
         for line in [
             "file \"/var/lib/hafleet/vrrp/place-2001:db8::a\"",
             "vrrp_instance address-v4-10 {",
@@ -118,7 +123,7 @@ mod tests {
         ] {
             assert_eq!(text.matches(line).count(), 1, "{text}");
         }
-        let odd = Files::of(Path::new("/srv/\"\n}"));
-        assert!(configuration(&odd, &reached).is_err());
+        let unquotable = Files::of(Path::new("/srv/\"\n}"));
+        assert!(configuration(&unquotable, &vips).is_err());
     }
 }

@@ -1,4 +1,5 @@
-//! `hafleet vrrp`: keepalived, and whether HAProxy serves. It works on when no agent runs.
+//! `hafleet agent vrrp`: supervises keepalived and reports HAProxy's health to it. It keeps working while no agent
+//! runs.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -19,96 +20,94 @@ use tokio::time::Instant;
 use super::files::{Files, by_address, put};
 use super::keepalived::SERVES;
 
-/// How often files, addresses and HAProxy are looked at.
+/// The interval at which the files, the machine's addresses and HAProxy are polled.
 const ROUND: Duration = Duration::from_millis(250);
-/// An HAProxy that is gone for less is being restarted.
+/// An HAProxy that is absent for less than this is assumed to be restarting.
 const GONE_FOR: Duration = Duration::from_secs(1);
-/// One that says nothing for less is busy.
+/// An HAProxy that is unresponsive for less than this is assumed to be busy.
 const SILENT_FOR: Duration = Duration::from_secs(3);
-/// A keepalived that has run for so long is started again at once when it ends: its addresses stay on the interface until then.
+/// A keepalived that exits after this uptime is restarted without backoff, because its VIPs stay on the interface until
+/// the restart.
 const PROVED: Duration = Duration::from_secs(3);
-/// How long keepalived may take to give its addresses away.
+/// How long keepalived may take to release its VIPs before it is killed.
 const PARTING: Duration = Duration::from_secs(3);
 
-/// Why addresses cannot move here.
+/// An error that stops the VRRP supervisor.
 #[derive(Debug, thiserror::Error)]
 pub enum VrrpError {
-    /// Another `hafleet vrrp` runs.
     #[error("another `hafleet agent vrrp` is already running for {0}; stop it first")]
     Runs(String),
-    /// The log cannot be written as the agent's file says.
+    /// Logging cannot be set up as the agent configuration specifies.
     #[error("{0}")]
     Log(String),
-    /// A file cannot be used.
     #[error("{path}: {source}")]
     File {
-        /// Which.
         path: String,
-        /// What the system said.
         source: io::Error,
     },
-    /// keepalived cannot be started.
     #[error("cannot start keepalived: {0}. Install it with `apt install keepalived`")]
     Keepalived(io::Error),
 }
 
-/// Runs keepalived while the spec has addresses that this machine can have, until a signal ends it.
+/// Runs keepalived whenever the spec has VIPs that this machine can hold. Returns on SIGTERM or SIGINT.
 ///
 /// # Errors
-/// When it cannot.
+/// Fails if another supervisor is running, the VRRP directory is unusable, or keepalived cannot be started.
 pub async fn supervise(data_dir: &Path, haproxy_dir: &Path) -> Result<(), VrrpError> {
     let files = Files::of(data_dir);
-    let unusable = |source| VrrpError::File {
+    let file_error = |source| VrrpError::File {
         path: files.directory().display().to_string(),
         source,
     };
-    let held = files.hold().map_err(|error| match error.kind() {
+    let lock = files.hold().map_err(|error| match error.kind() {
         io::ErrorKind::WouldBlock => VrrpError::Runs(files.directory().display().to_string()),
-        _ => unusable(error),
+        _ => file_error(error),
     });
-    let _held = held?;
-    let mut stops = [SignalKind::terminate(), SignalKind::interrupt()].map(signal);
-    let [Ok(terminate), Ok(interrupt)] = &mut stops else {
-        return Err(unusable(io::Error::other("cannot install signal handlers")));
+    let _lock = lock?;
+    let mut signals = [SignalKind::terminate(), SignalKind::interrupt()].map(signal);
+    let [Ok(terminate), Ok(interrupt)] = &mut signals else {
+        return Err(file_error(io::Error::other("cannot install signal handlers")));
     };
-    forget_places(&files).map_err(unusable)?;
+    forget_places(&files).map_err(file_error)?;
     let mut keepalived = Keepalived::new(files.clone());
     keepalived.clear_up().await;
-    let noted = NotedHaproxy::of(haproxy_dir);
-    let ended = tokio::select! {
+    let haproxy = NotedHaproxy::of(haproxy_dir);
+    let result = tokio::select! {
         ended = keepalived.look_after() => ended,
-        () = watch_haproxy(&files, noted) => Ok(()),
+        () = watch_haproxy(&files, haproxy) => Ok(()),
         _ = terminate.recv() => Ok(()),
         _ = interrupt.recv() => Ok(()),
     };
     keepalived.end().await;
-    ended
+    result
 }
 
-/// Who was first for an address may be so no more, once keepalived has been away: the node that has it now keeps it.
+/// Resets the node's rank for each VIP, unless the node is drained.
+///
+/// The ranks may have become stale while keepalived was down, and must not preempt a VIP's current holder.
 fn forget_places(files: &Files) -> io::Result<()> {
     for address in files.places() {
-        let place = files.place(address);
-        if !fs::read(&place)?.starts_with(b"-") {
-            put(&place, super::keepalived::place(None, false))?;
+        let path = files.place(address);
+        if !fs::read(&path)?.starts_with(b"-") {
+            put(&path, super::keepalived::place(None, false))?;
         }
     }
     Ok(())
 }
 
-/// Has keepalived know whether HAProxy serves.
+/// Polls HAProxy and writes its health to a file that keepalived tracks.
 async fn watch_haproxy(files: &Files, mut haproxy: NotedHaproxy) {
-    let mut last: Option<Instant> = None;
+    let mut last_healthy: Option<Instant> = None;
     loop {
-        let patience = match haproxy.ask().await {
+        let grace_period = match haproxy.ask().await {
             Answer::Serves => {
-                last = Some(Instant::now());
+                last_healthy = Some(Instant::now());
                 GONE_FOR
             }
             Answer::Nothing => SILENT_FOR,
             Answer::Gone => GONE_FOR,
         };
-        let serves = last.is_some_and(|last| last.elapsed() < patience);
+        let serves = last_healthy.is_some_and(|last_healthy| last_healthy.elapsed() < grace_period);
         match put(&files.serves(), if serves { SERVES } else { "0\n" }) {
             Ok(true) => tracing::info!(serves, "HAProxy"),
             Ok(false) => {}
@@ -118,16 +117,15 @@ async fn watch_haproxy(files: &Files, mut haproxy: NotedHaproxy) {
     }
 }
 
-/// keepalived, as a child.
+/// The supervised keepalived child process.
 struct Keepalived {
     files: Files,
-    /// The process, and the configuration that it has read last.
+    /// The process and the last configuration that it was given.
     running: Option<(Child, String)>,
     backoff: Backoff,
-    /// When it was started last, and when it may be again.
     started: Instant,
     next_start: Instant,
-    /// The addresses of the machine, with their times.
+    /// The VIPs on this machine, each with the Unix time in milliseconds at which it was acquired.
     held: BTreeMap<IpAddr, i64>,
 }
 
@@ -145,16 +143,16 @@ impl Keepalived {
 
     async fn look_after(&mut self) -> Result<(), VrrpError> {
         loop {
-            let wanted = fs::read_to_string(self.files.configuration()).ok();
-            match (&mut self.running, wanted) {
-                (None, Some(wanted)) if Instant::now() >= self.next_start => {
+            let desired = fs::read_to_string(self.files.configuration()).ok();
+            match (&mut self.running, desired) {
+                (None, Some(desired)) if Instant::now() >= self.next_start => {
                     self.clear_up().await;
                     let child = self.command().spawn().map_err(VrrpError::Keepalived)?;
-                    self.running = Some((child, wanted));
+                    self.running = Some((child, desired));
                     self.started = Instant::now();
                 }
-                (Some((_, read)), Some(wanted)) if *read != wanted => {
-                    read.clone_from(&wanted);
+                (Some((_, loaded)), Some(desired)) if *loaded != desired => {
+                    loaded.clone_from(&desired);
                     self.reload().await;
                 }
                 (Some(_), None) => self.end().await,
@@ -166,7 +164,7 @@ impl Keepalived {
                 continue;
             };
             if let Ok(status) = tokio::time::timeout(ROUND, child.wait()).await {
-                // Addresses that it has left on the interface go when the next one starts.
+                // The next keepalived removes any VIPs that this one left on the interface.
                 tracing::error!(?status, "keepalived exited; restarting it");
                 self.running = None;
                 if self.started.elapsed() < PROVED {
@@ -193,16 +191,17 @@ impl Keepalived {
         command
     }
 
-    /// Where its two processes write their ids.
+    /// Returns the PID files of keepalived's parent and VRRP processes.
     fn pid_files(&self) -> [PathBuf; 2] {
         ["keepalived.pid", "vrrp.pid"].map(|name| self.files.directory().join(name))
     }
 
-    /// Has it read its file again. It would end over a faulty one, and leave its addresses on the interface.
+    /// Validates the configuration and reloads keepalived. With an invalid file, keepalived would exit and leave its
+    /// VIPs on the interface.
     async fn reload(&self) {
         let mut test = self.command();
-        let tested = test.arg("--config-test").status().await;
-        match tested {
+        let result = test.arg("--config-test").status().await;
+        match result {
             Ok(status) if status.success() => {
                 if let Some(process) = self.process() {
                     let _ = process.signal(Signal::HUP);
@@ -218,7 +217,7 @@ impl Keepalived {
         ProcessId::of(self.running.as_ref()?.0.id()?)
     }
 
-    /// Has it give its addresses away.
+    /// Stops keepalived, which releases its VIPs.
     async fn end(&mut self) {
         if let Some(process) = self.process() {
             part_with(process).await;
@@ -226,29 +225,31 @@ impl Keepalived {
         self.running = None;
     }
 
-    /// Ends what is left of an earlier one, and removes its pid files. keepalived does not start while any process has an id in there,
-    /// as another program may after a boot.
+    /// Stops leftover keepalived processes and removes their PID files.
+    ///
+    /// keepalived refuses to start while a PID file names any running process, which after a reboot may be an unrelated
+    /// program.
     async fn clear_up(&self) {
         let configuration = self.files.configuration().into();
         for path in self.pid_files() {
-            let former = fs::read_to_string(&path).ok();
-            let former = former.and_then(|pid| ProcessId::of(pid.trim().parse().ok()?));
-            if let Some(former) = former
-                && former.command_line().contains(&configuration)
+            let stale = fs::read_to_string(&path).ok();
+            let stale = stale.and_then(|pid| ProcessId::of(pid.trim().parse().ok()?));
+            if let Some(stale) = stale
+                && stale.command_line().contains(&configuration)
             {
-                part_with(former).await;
+                part_with(stale).await;
             }
-            // Mostly it is not there. If it stays, keepalived says so.
+            // The file usually does not exist. If it cannot be removed, keepalived reports that.
             let _ = file::remove(&path);
         }
     }
 
-    /// Writes down which addresses the machine has, when that has changed.
+    /// Records which VIPs the machine holds, if that has changed.
     fn note_held(&mut self) {
         let now = jiff::Timestamp::now().as_millisecond();
-        let there = self.files.places().into_iter();
-        let there = there.filter(|address| has_address(*address));
-        let held: BTreeMap<_, _> = there
+        let addresses = self.files.places().into_iter();
+        let addresses = addresses.filter(|address| has_address(*address));
+        let held: BTreeMap<_, _> = addresses
             .map(|address| (address, self.held.get(&address).copied().unwrap_or(now)))
             .collect();
         let text = serde_json::to_string(&held).unwrap_or_default();
