@@ -177,9 +177,9 @@ mod tests {
         let burst = futures_util::future::join_all(burst);
         let (burst, bob_served_immediately) = tokio::join!(burst, async {
             tokio::time::sleep(WAIT / 2).await;
-            let begun = tokio::time::Instant::now();
-            let turn = permits.take(&bob).await;
-            turn.is_ok() && begun.elapsed().is_zero()
+            let start = tokio::time::Instant::now();
+            let permit = permits.take(&bob).await;
+            permit.is_ok() && start.elapsed().is_zero()
         });
         assert!(bob_served_immediately);
         assert!(burst.iter().all(Result::is_err));

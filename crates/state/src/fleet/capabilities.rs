@@ -63,12 +63,12 @@ mod tests {
             Capability::Spec03,
             Capability::UnlimitedAliases,
         ];
-        assert_eq!(capabilities.map(|one| report.supports(one)), [false, false, false]);
+        assert_eq!(capabilities.map(|capability| report.supports(capability)), [false, false, false]);
         report.knows_origins = true;
-        assert_eq!(capabilities.map(|one| report.supports(one)), [true, false, false]);
+        assert_eq!(capabilities.map(|capability| report.supports(capability)), [true, false, false]);
         (report.knows_files, report.knows_rollouts) = (true, true);
-        assert_eq!(capabilities.map(|one| report.supports(one)), [true, true, false]);
+        assert_eq!(capabilities.map(|capability| report.supports(capability)), [true, true, false]);
         report.capabilities = Capability::SUPPORTED.into();
-        assert_eq!(capabilities.map(|one| report.supports(one)), [true, true, true]);
+        assert_eq!(capabilities.map(|capability| report.supports(capability)), [true, true, true]);
     }
 }
