@@ -373,8 +373,8 @@ fn written<T: Listed>(item: &T) -> Fields {
 
 /// Deserialises an item from `fields`.
 fn typed<T: Listed>(fields: Fields) -> Result<T, Failure> {
-    let parse = serde_json::from_value(Value::Object(fields));
-    parse.map_err(|error| Failure::invalid("fields", error.to_string()))
+    let item = serde_json::from_value(Value::Object(fields));
+    item.map_err(|error| Failure::invalid("fields", error.to_string()))
 }
 
 fn key(name: &'static str) -> Component<'static> {
