@@ -40,7 +40,7 @@ pub enum TakeOverError {
     #[error("{}", with_causes(.0))]
     Apply(#[from] ApplyError),
     /// It runs, and was not noted as this node's own.
-    #[error("the node's own configuration cannot be kept: {0}")]
+    #[error("failed to save the node's local configuration: {0}")]
     Keep(String),
 }
 

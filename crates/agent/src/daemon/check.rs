@@ -28,7 +28,7 @@ pub async fn check(config: &Config) -> Vec<String> {
         all.for_each(|problem| note(Some(format!("lb_agent: {problem}"))));
         for name in lb_agent.local_users().1 {
             let words =
-                format!("lb_agent.users: this machine has no user {name}, or anybody can be it");
+                format!("lb_agent.users: user {name} does not exist on this machine, or can be impersonated by any user");
             note(Some(words));
         }
         note(untakeable(config, lb_agent.listen));

@@ -25,14 +25,16 @@ pub enum AgentError {
     #[error(transparent)]
     Sealing(#[from] SealingError),
     /// A directory cannot be made.
-    #[error("{path}: {source}; make it, or let the agent's user write there")]
+    #[error("{path}: {source}; create the directory, or make it writable by the agent's user")]
     Directory {
         path: String,
         source: std::io::Error,
     },
     /// The node runs on another machine already.
     #[error(
-        "node {node} runs at {address} already, and this machine at {own} looks like its clone: give this one a node_id and a certificate of its own (`hafleet pki issue --node NAME --out NAME`) and an empty data_dir, or stop the other one"
+        "node {node} is already running at {address}, and this machine at {own} looks like its \
+         clone; give this machine its own node_id and certificate (`hafleet pki issue --node NAME \
+         --out NAME`) and an empty data_dir, or stop the other agent"
     )]
     Twin {
         node: NodeId,
@@ -47,14 +49,15 @@ pub enum AgentError {
     LbAgent(String),
     /// The node's own configuration cannot be read.
     #[error(
-        "{path}: {source}; it says what HAProxy is to run here in place of the fleet's spec: bring the file back, or remove it to follow the fleet"
+        "{path}: {source}; this file holds the local configuration that replaces the fleet's spec \
+         on this node: restore it, or remove it to use the fleet's spec"
     )]
     OwnConfiguration {
         path: String,
         source: std::io::Error,
     },
     /// The audit log cannot be written.
-    #[error("audit.file: {source}; make its directory, or let the agent's user write there")]
+    #[error("audit.file: {source}; create its directory, or make it writable by the agent's user")]
     Audit { source: std::io::Error },
     /// The store cannot be used.
     #[error(transparent)]
@@ -64,7 +67,8 @@ pub enum AgentError {
     Haproxy(#[from] OpenError),
     /// The port cannot be listened on.
     #[error(
-        "cannot listen on {address}: {source}; is another agent running, or is `address` in agent.toml not one of this machine's?"
+        "cannot listen on {address}: {source}; check that no other agent is running and that \
+         `address` in agent.toml belongs to this machine"
     )]
     Listen {
         address: SocketAddr,
@@ -80,7 +84,7 @@ pub enum AgentError {
     #[error("{0}")]
     Fell(Fall),
     /// The gRPC server could not begin.
-    #[error("the gRPC server: {0}")]
+    #[error("failed to start the gRPC server: {0}")]
     Server(String),
     /// The operating system refused something that every agent needs.
     #[error(transparent)]

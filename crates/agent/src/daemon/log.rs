@@ -15,7 +15,7 @@ pub(crate) use lines::Flush;
 pub(crate) fn filter(config: &LogConfig) -> Result<EnvFilter, String> {
     EnvFilter::try_new(with_agent_crates(&config.filter)).map_err(|error| {
         format!(
-            "log.filter: {:?} is not a filter: {error}; write info, or hafleet_cluster=debug,info",
+            "log.filter: invalid filter {:?}: {error}; use a value such as info or hafleet_cluster=debug,info",
             config.filter
         )
     })
@@ -38,7 +38,7 @@ pub(crate) fn begin(config: &LogConfig) -> Result<Flush, String> {
         LogFormat::Json => lines.json().flatten_event(true).try_init(),
     };
     if let Err(error) = begun {
-        tracing::debug!(%error, "the process logs already");
+        tracing::debug!(%error, "logging is already initialized");
     }
     Ok(flush)
 }

@@ -68,13 +68,13 @@ fn standing(view: &View, fleet: &str) -> String {
         return format!("in fleet {fleet}");
     };
     let leader = match &view.leadership.leader {
-        Some(leader) if *leader == own.report.id => "leads it".to_owned(),
-        Some(leader) => format!("{leader} leads"),
-        None => "nobody leads".to_owned(),
+        Some(leader) if *leader == own.report.id => "this node is the leader".to_owned(),
+        Some(leader) => format!("the leader is {leader}"),
+        None => "no leader".to_owned(),
     };
     let runs = match own.report.apply.running() {
         Some(revision) => format!("HAProxy runs spec {revision}"),
-        None => "HAProxy runs no spec of the fleet".to_owned(),
+        None => "HAProxy is not running the fleet's spec".to_owned(),
     };
     format!("in fleet {fleet} as {}; {leader}; {runs}", own.report.id)
 }
@@ -86,6 +86,6 @@ pub(crate) fn stopping() {
 
 fn tell(state: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(state) {
-        tracing::debug!(%error, "the service manager was not told");
+        tracing::debug!(%error, "failed to notify the service manager");
     }
 }

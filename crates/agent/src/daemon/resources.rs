@@ -127,9 +127,9 @@ fn own_credentials(config: &Config) -> Result<Credentials, AgentError> {
         let before = certificate::describe(&before).map_err(|error| error.to_string())?;
         let own = Identity::node(config.fleet.clone(), config.node_id.clone());
         if before.identity.as_ref() != Some(&own) {
-            return Err("it is another node's".to_owned());
+            return Err("the certificate belongs to another node".to_owned());
         }
-        let mut why = "the fleet had no issuer when this node was last in it".to_owned();
+        let mut why = "the fleet had no intermediate CA when this node was last connected".to_owned();
         for issuer in issuer::all(config, &stored_secrets(config)?) {
             issuer::certify_own(config, &issuer, &before)?;
             match node_certificate::load(config) {
@@ -142,7 +142,7 @@ fn own_credentials(config: &Config) -> Result<Credentials, AgentError> {
     match renew() {
         Ok(credentials) => {
             let until = credentials.facts().not_after;
-            tracing::info!(%until, "this node's certificate had ended, and the node has renewed it");
+            tracing::info!(%until, "renewed this node's expired certificate");
             Ok(credentials)
         }
         Err(why) => Err(OwnCertificateError::NotRenewed {
@@ -188,7 +188,7 @@ fn callers_of_lb_agent(
         return Err(AgentError::LbAgent(unreadable.join("; ")));
     }
     for problem in uncounted {
-        tracing::warn!(problem, "a certificate of lb_agent does not count");
+        tracing::warn!(problem, "an lb_agent certificate is invalid");
     }
     let port = ports.port("lb_agent.listen", lb_agent.listen);
     Ok(Some((lb_agent.clone(), port)))
@@ -229,7 +229,7 @@ fn open_joins(
     let tokens = Tokens::open(tokens.clone()).map_err(|error| {
         let file = tokens.display();
         AgentError::Issuer(format!(
-            "{file}: {error}; remove it, and the tokens in it are void"
+            "{file}: {error}; remove the file, which invalidates its join tokens"
         ))
     })?;
     Ok((tokens, ports.port("issuer.port", config.issuer_listen())))

@@ -52,7 +52,7 @@ pub async fn run(config: Config, features: Features) -> Result<(), AgentError> {
         }
     };
     let Some(parts) = ready else {
-        tracing::info!("agent stops; HAProxy goes on serving");
+        tracing::info!("agent stopping; HAProxy keeps running");
         return Ok(());
     };
     let (cluster, leaving, mut tasks) =
@@ -70,10 +70,10 @@ pub async fn run(config: Config, features: Features) -> Result<(), AgentError> {
         fall = tasks.fallen() => Err(AgentError::Fell(fall)),
     };
     match &ended {
-        Ok(None) => tracing::info!("agent stops; HAProxy goes on serving"),
-        Ok(Some(_)) => tracing::info!("this node has left the fleet, and its agent stops"),
+        Ok(None) => tracing::info!("agent stopping; HAProxy keeps running"),
+        Ok(Some(_)) => tracing::info!("this node has left the fleet; agent stopping"),
         Err(error) => {
-            tracing::error!(%error, "agent stops, to be started anew; HAProxy goes on serving");
+            tracing::error!(%error, "agent exiting so that it can be restarted; HAProxy keeps running");
         }
     }
     notify::stopping();
@@ -84,7 +84,7 @@ pub async fn run(config: Config, features: Features) -> Result<(), AgentError> {
         tasks.finish(DATA_PLANE).await;
     };
     if tokio::time::timeout(END, end).await.is_err() {
-        tracing::error!("the agent does not come to its end, and is ended");
+        tracing::error!("graceful shutdown timed out; aborting the remaining tasks");
     }
     drop(tasks);
     if ended?.is_some_and(|left| left.stops_haproxy) && !config.witness {
@@ -111,10 +111,10 @@ fn keep_memory_private() {
         maximum: limit.maximum,
     };
     if let Err(error) = rustix::process::setrlimit(Resource::Core, none) {
-        tracing::warn!(%error, "core dumps cannot be limited");
+        tracing::warn!(%error, "failed to set the core dump size limit");
     }
     if let Err(error) = rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable) {
-        tracing::warn!(%error, "core dumps cannot be turned off");
+        tracing::warn!(%error, "failed to disable core dumps");
     }
 }
 

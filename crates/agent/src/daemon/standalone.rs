@@ -88,7 +88,7 @@ impl Standalone {
             let error = match opened {
                 Ok(parts) => {
                     if apart.is_some() {
-                        tracing::info!("what kept this node from its fleet is mended");
+                        tracing::info!("the error that kept this node out of its fleet is resolved");
                     }
                     Apart::clear(config);
                     return Ok(Some(parts));
@@ -99,9 +99,9 @@ impl Standalone {
             if apart.as_ref().is_none_or(|apart| apart.reason != error) {
                 tracing::error!(
                     reason = error,
-                    "this node cannot take part in its fleet; the agent looks after HAProxy alone, and tries again"
+                    "this node cannot join its fleet; managing HAProxy in standalone mode and retrying"
                 );
-                notify::status(&format!("looks after HAProxy alone: {error}"));
+                notify::status(&format!("managing HAProxy in standalone mode: {error}"));
                 let since_ms = apart.as_ref().map(|apart| apart.since_ms);
                 apart = Some(Apart::note(config, error, since_ms));
             }
@@ -144,7 +144,7 @@ impl Standalone {
                 if self.complaint.as_ref() != Some(&error) {
                     tracing::error!(
                         error,
-                        "what HAProxy ran last does not start, or not all of it"
+                        "failed to restore all or part of HAProxy's last configuration"
                     );
                     self.complaint = Some(error);
                 }
@@ -168,7 +168,7 @@ fn restore_certificates(config: &Config, proxy: &Proxy) {
     if let Err(error) = restored() {
         tracing::error!(
             error,
-            "the fleet's certificates were in memory and cannot be put back yet"
+            "the fleet's certificates were lost from memory and cannot be restored yet"
         );
     }
 }

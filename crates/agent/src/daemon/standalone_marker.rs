@@ -39,7 +39,7 @@ impl Apart {
         };
         let text = serde_json::to_string_pretty(&apart).unwrap_or_default();
         if let Err(error) = file::write(&note(config), text.as_bytes(), file::PUBLIC) {
-            tracing::debug!(%error, "it was not noted that the agent is apart");
+            tracing::debug!(%error, "failed to write the standalone marker");
         }
         apart
     }
@@ -77,7 +77,7 @@ mod tests {
             ..noted
         };
         fs::write(note(&config), serde_json::to_string(&dead).unwrap()).unwrap();
-        assert_eq!(Apart::read(&config), None, "of an agent that is gone");
+        assert_eq!(Apart::read(&config), None, "a stale marker must be ignored");
         Apart::clear(&config);
         assert!(!note(&config).exists());
     }

@@ -125,7 +125,7 @@ pub(super) fn start(
         monitor: Arc::default(),
         credentials: Arc::clone(&credentials),
         guarded: Guarded::new(config),
-        turns: Permits::new(2, "questions"),
+        turns: Permits::new(2, "queries"),
     };
     let (statistics, problems) = (Arc::new(queries.clone()), Arc::new(status.clone()));
     let changes = Changes::new(
@@ -279,7 +279,7 @@ pub(super) fn start(
 async fn reload_on(mut hangups: Signal, reloads: ReloadLog) {
     while hangups.recv().await.is_some() {
         tracing::info!(
-            "SIGHUP: HAProxy reloads; the agent's own file is read when the agent is restarted"
+            "received SIGHUP; reloading HAProxy (changes to agent.toml require an agent restart)"
         );
         reloads.request();
     }

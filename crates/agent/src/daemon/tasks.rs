@@ -94,7 +94,7 @@ impl Tasks {
             return std::future::pending().await;
         };
         let (id, how) = match ended {
-            Ok((id, Ok(()))) => (id, "ended by itself".to_owned()),
+            Ok((id, Ok(()))) => (id, "exited unexpectedly".to_owned()),
             Ok((id, Err(reason))) => (id, format!("failed: {reason}")),
             Err(error) => {
                 let id = error.id();
@@ -123,7 +123,7 @@ impl Tasks {
     }
 
     fn name(&mut self, id: Id) -> &'static str {
-        self.names.remove(&id).unwrap_or("without a name")
+        self.names.remove(&id).unwrap_or("(unnamed)")
     }
 }
 
@@ -142,7 +142,7 @@ fn panic_if_asked(name: &str) {
 fn words(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
     text.or_else(|| panic.downcast_ref::<String>().cloned())
-        .unwrap_or_else(|| "it does not say why".to_owned())
+        .unwrap_or_else(|| "no message".to_owned())
 }
 
 /// Every panic in this process, since it was asked for.
@@ -180,16 +180,16 @@ impl Panics {
 
 fn fall(panic: &PanicHookInfo<'_>) -> Fall {
     let location = panic.location().map(ToString::to_string);
-    let location = location.unwrap_or_else(|| "a place that is not known".to_owned());
+    let location = location.unwrap_or_else(|| "an unknown location".to_owned());
     let text = panic.payload().downcast_ref::<&str>().copied();
     let text = text.or_else(|| panic.payload().downcast_ref::<String>().map(String::as_str));
     Fall {
         task: NAME
             .try_with(|name| (*name).to_owned())
-            .unwrap_or_else(|_| format!("of {location}")),
+            .unwrap_or_else(|_| format!("at {location}")),
         how: format!(
             "panicked: {} ({location})",
-            text.unwrap_or("it does not say why")
+            text.unwrap_or("no message")
         ),
     }
 }
@@ -204,7 +204,7 @@ mod tests {
         tasks.spawn("patient", std::future::pending());
         tasks.spawn("hasty", async {});
         let fall = tasks.fallen().await;
-        assert_eq!(fall.to_string(), "the task hasty ended by itself");
+        assert_eq!(fall.to_string(), "the task hasty exited unexpectedly");
         tasks.spawn("clumsy", async { panic!("over the edge") });
         let fall = tasks.fallen().await;
         assert_eq!(fall.to_string(), "the task clumsy panicked: over the edge");
@@ -219,17 +219,17 @@ mod tests {
         drop(stop);
         tasks.finish("awaited").await;
         tasks.finish("awaited").await;
-        tasks.finish("never begun").await;
+        tasks.finish("never started").await;
     }
 
     /// Tests have processes of their own, so that the hook is nobody else's.
     #[tokio::test]
     async fn a_panic_is_heard_of_wherever_it_is() {
         let mut panics = Panics::watch();
-        tokio::spawn(async { panic!("in a task that nobody has named") });
+        tokio::spawn(async { panic!("in an unnamed task") });
         let fall = panics.first().await;
         assert!(fall.task.contains("tasks.rs"), "{fall}");
-        assert!(fall.how.contains("that nobody has named"), "{fall}");
+        assert!(fall.how.contains("an unnamed task"), "{fall}");
     }
 
     #[tokio::test]

@@ -76,7 +76,7 @@ fn write_all(mut place: impl Write, waiting: &Receiver<Message>, lost: &AtomicU6
         let count = lost.load(Ordering::Relaxed);
         if count > told {
             told = count;
-            tracing::warn!(count, "lines of this log were lost since the agent started");
+            tracing::warn!(count, "log lines were dropped since the agent started");
         }
     }
 }
