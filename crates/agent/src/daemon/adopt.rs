@@ -1,7 +1,7 @@
-//! Taking over an HAProxy that serves already, before there is an agent on its machine.
+//! Adoption of an HAProxy that is already running on a machine without an agent.
 //!
-//! The configuration that it has becomes this node's own: what the fleet agrees on stays as it is, and the agent that comes
-//! finds HAProxy as it would leave it.
+//! Its configuration becomes the node's local configuration, and the fleet's spec is not changed. An agent that starts
+//! afterwards finds HAProxy in the state in which a previous agent would have left it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,28 +18,28 @@ use super::resources::own_configuration;
 use super::settings::{directories, settings};
 use crate::config::Config;
 
-/// An HAProxy that was taken over.
+/// The result of a successful adoption.
 #[derive(Debug, Clone)]
 pub struct TakenOver {
-    /// The process that serves now.
+    /// The ID of the HAProxy process that now serves traffic.
     pub pid: u32,
-    /// The servers that somebody had taken out of service, which stay so, by `BACKEND/SERVER`.
+    /// The manually disabled or drained servers, keyed by `BACKEND/SERVER`. They keep their state.
     pub out_of_service: BTreeMap<String, AdminState>,
 }
 
-/// Why an HAProxy was not taken over. It serves as before.
+/// An error during adoption. HAProxy keeps serving traffic.
 #[derive(Debug, thiserror::Error)]
 pub enum TakeOverError {
     /// The machine is not ready for an agent.
     #[error(transparent)]
     Agent(#[from] AgentError),
-    /// The configuration is not one that hafleet can have.
+    /// The configuration is invalid or unsupported.
     #[error("{0}")]
     Invalid(Findings),
-    /// HAProxy was not brought to it.
+    /// The configuration could not be applied to HAProxy.
     #[error("{}", with_causes(.0))]
     Apply(#[from] ApplyError),
-    /// It runs, and was not noted as this node's own.
+    /// HAProxy runs the configuration, but it could not be saved as the node's local configuration.
     #[error("failed to save the node's local configuration: {0}")]
     Keep(String),
 }
@@ -59,61 +59,62 @@ impl From<RenderError> for TakeOverError {
 impl From<CheckError> for TakeOverError {
     fn from(error: CheckError) -> Self {
         match error {
-            CheckError::Invalid(findings) => Self::Invalid(findings),
+            CheckError::Invalid(diagnostics) => Self::Invalid(diagnostics),
             CheckError::Tool(_) => Self::Apply(error.into()),
         }
     }
 }
 
-/// The whole file that the haproxy.cfg `text` would become under an agent with `config`, if HAProxy takes it. Nothing on this
-/// machine is changed.
+/// Renders the haproxy.cfg `text` as an agent would, validates it with HAProxy and returns the complete file. Changes
+/// nothing on this machine.
 ///
 /// # Errors
-/// What HAProxy says against it, at its lines; or when it could not be asked.
+/// Returns HAProxy's diagnostics with their line numbers, or the reason why HAProxy could not be run.
 pub async fn check_taking_over(config: &Config, text: &str) -> Result<String, TakeOverError> {
-    // An agent may have its directory at the moment, and there may be none yet.
-    let elsewhere = tempfile::tempdir().map_err(AgentError::System)?;
-    let usual = settings(config);
-    let mut settings = usual.clone();
-    settings.config_dir = elsewhere.path().join("haproxy");
-    settings.runtime_dir = elsewhere.path().join("run");
+    // The agent's directory may be locked by a running agent, or may not exist yet.
+    let temp_dir = tempfile::tempdir().map_err(AgentError::System)?;
+    let configured = settings(config);
+    let mut settings = configured.clone();
+    settings.config_dir = temp_dir.path().join("haproxy");
+    settings.runtime_dir = temp_dir.path().join("run");
     let proxy = Proxy::open(settings.clone()).await?;
     let (_, rendered) = rendered(&proxy.inspector(), text)?;
     proxy.check(&rendered).await?;
-    let shown = |path: &std::path::Path| path.display().to_string();
+    let display = |path: &std::path::Path| path.display().to_string();
     let preview = proxy.inspector().preview(&rendered);
-    let preview = preview.replace(&shown(&settings.config_dir), &shown(&usual.config_dir));
-    Ok(preview.replace(&shown(&settings.runtime_dir), &shown(&usual.runtime_dir)))
+    let preview = preview.replace(&display(&settings.config_dir), &display(&configured.config_dir));
+    Ok(preview.replace(&display(&settings.runtime_dir), &display(&configured.runtime_dir)))
 }
 
-/// Has the service's HAProxy serve the haproxy.cfg `text` under hafleet, as a configuration of this node's own that `author`
-/// gave. The servers `out` stay out of service, and those of which HAProxy says so. No agent may run with `config` meanwhile.
+/// Reloads the service's HAProxy with the haproxy.cfg `text`, and saves that as the node's local configuration by
+/// `author`. The servers in `out_of_service` keep their state, as do those that HAProxy reports as out of service. No
+/// agent may be running with `config`.
 ///
 /// # Errors
-/// Why it does not. It then serves as before, with the file that it had.
+/// If the configuration cannot be applied, HAProxy keeps serving with its previous file.
 pub async fn take_over(
     config: &Config,
     text: &str,
     author: String,
-    out: BTreeMap<String, AdminState>,
+    out_of_service: BTreeMap<String, AdminState>,
 ) -> Result<TakenOver, TakeOverError> {
     directories(config)?;
     let mut proxy = Proxy::open(settings(config)).await?;
-    let own = own_configuration(config)?;
+    let store = own_configuration(config)?;
     proxy.look_at_servers().await;
-    proxy.inspector().by_hand().add(out);
+    proxy.inspector().by_hand().add(out_of_service);
     let (spec, rendered) = rendered(&proxy.inspector(), text)?;
     let applied = proxy.apply(&rendered, Revision::OWN).await?;
-    let noted = LocalConfig::new(spec, author, "as it was before hafleet".to_owned());
-    let noted = own.note(noted).await;
-    noted.map_err(|error| TakeOverError::Keep(error.to_string()))?;
+    let local_config = LocalConfig::new(spec, author, "as it was before hafleet".to_owned());
+    let saved = store.note(local_config).await;
+    saved.map_err(|error| TakeOverError::Keep(error.to_string()))?;
     Ok(TakenOver {
         pid: applied.pid,
         out_of_service: proxy.inspector().by_hand().servers(),
     })
 }
 
-/// The spec of a haproxy.cfg, and what it becomes on this node.
+/// Converts a haproxy.cfg to a spec, and renders that spec for this node.
 fn rendered(inspector: &Inspector, text: &str) -> Result<(String, Rendered), TakeOverError> {
     let spec = spec::of_haproxy_cfg(text, &Spec::default());
     let loaded = spec::load(&spec).map_err(TakeOverError::Invalid)?;
@@ -121,15 +122,15 @@ fn rendered(inspector: &Inspector, text: &str) -> Result<(String, Rendered), Tak
     Ok((spec, rendered))
 }
 
-/// Forgets that HAProxy was taken over, which has its own file again: what the node had of its own, and the notes on what runs. No
-/// agent may run with `config` meanwhile.
+/// Removes the local configuration and the record of the applied state, after HAProxy's original file has been
+/// restored. No agent may be running with `config`.
 ///
 /// # Errors
-/// When they cannot be removed.
+/// Fails if a file cannot be removed.
 pub async fn forget_taking_over(config: &Config) -> io::Result<()> {
-    let own = own_configuration(config).map_err(io::Error::other)?;
-    own.give_up().await.map_err(io::Error::other)?;
-    // Runtime sockets of processes that are to finish: nobody asks them any more.
+    let store = own_configuration(config).map_err(io::Error::other)?;
+    store.give_up().await.map_err(io::Error::other)?;
+    // The runtime sockets of draining processes are no longer needed.
     let sockets = std::fs::read_dir(&config.haproxy.runtime_dir)?.flatten();
     for socket in sockets {
         let name = socket.file_name();
@@ -141,11 +142,11 @@ pub async fn forget_taking_over(config: &Config) -> io::Result<()> {
             file::remove(&socket.path())?;
         }
     }
-    let notes = config
+    let applied_file = config
         .haproxy
         .files_in(&config.data_dir)
         .join("applied.json");
-    match file::remove(&notes) {
+    match file::remove(&applied_file) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }

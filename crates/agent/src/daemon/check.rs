@@ -1,4 +1,4 @@
-//! What `hafleet agent --check` looks at.
+//! The preflight checks of `hafleet agent --check`.
 
 use std::io;
 use std::net::SocketAddr;
@@ -13,63 +13,64 @@ use super::settings::{directories, listen, settings};
 use crate::config::Config;
 use crate::trust::{joins, node_certificate};
 
-/// Everything that would keep an agent from starting with `config`, in words; empty if nothing would.
+/// Returns a message for each problem that would prevent an agent from starting with `config`.
 pub async fn check(config: &Config) -> Vec<String> {
     let mut problems = Vec::new();
-    let mut note = |problem: Option<String>| problems.extend(problem);
-    note(log::filter(&config.log).err());
-    let own = node_certificate::load(config);
-    if let (Ok(own), Some(issuer)) = (&own, config.issuer.own()) {
-        note(joins::issuer(&config.fleet, issuer, own).err());
+    let mut report = |problem: Option<String>| problems.extend(problem);
+    report(log::filter(&config.log).err());
+    let credentials = node_certificate::load(config);
+    if let (Ok(credentials), Some(issuer)) = (&credentials, config.issuer.own()) {
+        report(joins::issuer(&config.fleet, issuer, credentials).err());
     }
-    if let (Ok(own), Some(lb_agent)) = (&own, &config.lb_agent) {
-        let (unreadable, uncounted) = lb_agent.problems(own);
-        let all = unreadable.into_iter().chain(uncounted);
-        all.for_each(|problem| note(Some(format!("lb_agent: {problem}"))));
+    if let (Ok(credentials), Some(lb_agent)) = (&credentials, &config.lb_agent) {
+        let (unreadable, invalid) = lb_agent.problems(credentials);
+        let all = unreadable.into_iter().chain(invalid);
+        all.for_each(|problem| report(Some(format!("lb_agent: {problem}"))));
         for name in lb_agent.local_users().1 {
-            let words =
+            let message =
                 format!("lb_agent.users: user {name} does not exist on this machine, or can be impersonated by any user");
-            note(Some(words));
+            report(Some(message));
         }
-        note(untakeable(config, lb_agent.listen));
+        report(untakeable(config, lb_agent.listen));
     }
     if let Some(elb) = &config.elb {
-        note(untakeable(config, elb.listen));
+        report(untakeable(config, elb.listen));
     }
     if let Some(http) = &config.http {
         let unreadable = http.tokens.iter().filter_map(|file| read_token(file).err());
-        unreadable.for_each(|problem| note(Some(format!("http: {problem}"))));
-        note(untakeable(config, http.listen));
+        unreadable.for_each(|problem| report(Some(format!("http: {problem}"))));
+        report(untakeable(config, http.listen));
     }
-    note(own.err().map(|error| error.to_string()));
-    note(config.etcd.check().err().map(|error| error.to_string()));
+    report(credentials.err().map(|error| error.to_string()));
+    report(config.etcd.check().err().map(|error| error.to_string()));
     let docker = &config.docker;
     for file in [&docker.ca, &docker.certificate, &docker.key]
         .into_iter()
         .flatten()
     {
-        let read = std::fs::read(file).err();
-        note(read.map(|error| format!("docker: {}: {error}", file.display())));
+        let read_error = std::fs::read(file).err();
+        report(read_error.map(|error| format!("docker: {}: {error}", file.display())));
     }
-    note(directories(config).err().map(|error| error.to_string()));
+    report(directories(config).err().map(|error| error.to_string()));
     if !config.witness {
         let settings = settings(config).validate();
-        note(settings.err().map(|error| with_causes(&error)));
+        report(settings.err().map(|error| with_causes(&error)));
         let haproxy = Binary::find(config.haproxy.binary.as_deref()).await;
-        note(haproxy.err().map(|error| with_causes(&error)));
+        report(haproxy.err().map(|error| with_causes(&error)));
     }
-    note(untakeable(config, config.listen()));
+    report(untakeable(config, config.listen()));
     for seed in &config.seeds {
         let unresolved = tokio::net::lookup_host(seed).await.err();
-        note(unresolved.map(|error| format!("seeds: {seed} cannot be resolved: {error}")));
+        report(unresolved.map(|error| format!("seeds: {seed} cannot be resolved: {error}")));
     }
     problems
 }
 
-/// Why `address` cannot be listened on. That the agent of this data directory has it, which runs, is no obstacle to its next start.
+/// Returns the error from binding `address`, if any. A port that is in use is accepted while this data directory's
+/// agent is running, because a restart frees it.
 fn untakeable(config: &Config, address: SocketAddr) -> Option<String> {
     let error = listen(address).err()?;
-    let is_taken = matches!(&error, AgentError::Listen { source, .. } if source.kind() == io::ErrorKind::AddrInUse);
-    let is_own = || is_in_use(&config.haproxy.files_in(&config.data_dir));
-    (!is_taken || !is_own()).then(|| error.to_string())
+    let is_port_in_use = matches!(&error, AgentError::Listen { source, .. } if source.kind() == io::ErrorKind::AddrInUse);
+    let is_agent_running = || is_in_use(&config.haproxy.files_in(&config.data_dir));
+    (!is_port_in_use || !is_agent_running()).then(|| error.to_string())
 }

@@ -1,4 +1,4 @@
-//! Why an agent does not start, or ends.
+//! The errors that prevent an agent from starting or make it exit.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,26 +11,23 @@ use hafleet_model::NodeId;
 use super::tasks::Fall;
 use crate::trust::node_certificate::OwnCertificateError;
 
-/// Why an agent did not start, or ended by itself.
+/// An error that prevents the agent from starting or makes it exit.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "messages say what their fields are")]
 pub enum AgentError {
-    /// The log's settings are wrong.
     #[error("{0}")]
     Log(String),
-    /// The node's certificate cannot be used.
     #[error(transparent)]
     Certificate(#[from] OwnCertificateError),
-    /// The node's key, or the fleet's, cannot be used.
+    /// The node's or the fleet's encryption key is unusable.
     #[error(transparent)]
     Sealing(#[from] SealingError),
-    /// A directory cannot be made.
     #[error("{path}: {source}; create the directory, or make it writable by the agent's user")]
     Directory {
         path: String,
         source: std::io::Error,
     },
-    /// The node runs on another machine already.
+    /// Another machine already runs a node with this ID.
     #[error(
         "node {node} is already running at {address}, and this machine at {own} looks like its \
          clone; give this machine its own node_id and certificate (`hafleet pki issue --node NAME \
@@ -41,13 +38,12 @@ pub enum AgentError {
         address: SocketAddr,
         own: SocketAddr,
     },
-    /// The issuer cannot be used.
+    /// The intermediate CA or the file of join tokens is unusable.
     #[error("{0}")]
     Issuer(String),
-    /// The listener for callers of lb-agent cannot be used.
+    /// A token file of the lb-agent listener is unreadable.
     #[error("lb_agent: {0}")]
     LbAgent(String),
-    /// The node's own configuration cannot be read.
     #[error(
         "{path}: {source}; this file holds the local configuration that replaces the fleet's spec \
          on this node: restore it, or remove it to use the fleet's spec"
@@ -56,16 +52,12 @@ pub enum AgentError {
         path: String,
         source: std::io::Error,
     },
-    /// The audit log cannot be written.
     #[error("audit.file: {source}; create its directory, or make it writable by the agent's user")]
     Audit { source: std::io::Error },
-    /// The store cannot be used.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// HAProxy cannot be used.
     #[error(transparent)]
     Haproxy(#[from] OpenError),
-    /// The port cannot be listened on.
     #[error(
         "cannot listen on {address}: {source}; check that no other agent is running and that \
          `address` in agent.toml belongs to this machine"
@@ -74,26 +66,25 @@ pub enum AgentError {
         address: SocketAddr,
         source: std::io::Error,
     },
-    /// The cluster could not begin, or a part of it died.
+    /// The cluster layer failed to start.
     #[error(transparent)]
     Cluster(#[from] ClusterError),
-    /// A part that the cluster cannot do without has died.
+    /// An essential task of the cluster layer failed after startup.
     #[error("{0}")]
     Died(Arc<ClusterError>),
-    /// A task has ended that should not, or panicked.
+    /// A task exited unexpectedly or panicked.
     #[error("{0}")]
     Fell(Fall),
-    /// The gRPC server could not begin.
     #[error("failed to start the gRPC server: {0}")]
     Server(String),
-    /// The operating system refused something that every agent needs.
+    /// An essential system call failed.
     #[error(transparent)]
     System(#[from] std::io::Error),
 }
 
 impl AgentError {
-    /// Whether the cause may be mended while the agent waits, which looks after HAProxy meanwhile. Mistakes in `agent.toml`, and
-    /// whatever leaves nothing to look after, end the agent at once.
+    /// Returns whether the cause may be fixed while the agent waits in standalone mode. Errors in `agent.toml`, and
+    /// errors that leave no HAProxy to manage, make the agent exit immediately.
     pub(crate) fn may_pass(&self) -> bool {
         match self {
             Self::Certificate(error) => matches!(

@@ -1,4 +1,4 @@
-//! Starts the control loops that work while this node leads.
+//! Starts the control loops that are active only while this node is the leader.
 
 use std::sync::Arc;
 
@@ -46,7 +46,7 @@ pub(super) fn spawn_leader_tasks(
     let budget = Budget::new(Publication::default().requests_per_second);
     let route53 = Route53::new(Route53Settings::default(), budget.clone());
     let zones: Arc<dyn Zones> = Arc::new(Providers::new(route53, config.dns_keys.clone()));
-    let records = DnsController::new(
+    let dns_controller = DnsController::new(
         renderer.clone(),
         api.dns.clone(),
         fitness.clone(),
@@ -54,13 +54,13 @@ pub(super) fn spawn_leader_tasks(
         Arc::clone(&zones),
         budget,
     );
-    let leases = records.leases_held();
-    tasks.reconcile(LeaderLoop::new(fleet, records), dns::controller::PACE);
-    let addresses = ElasticIpController::new(renderer.clone(), fitness.clone(), ec2, leases);
-    tasks.reconcile(LeaderLoop::new(fleet, addresses), elastic::controller::PACE);
+    let leases = dns_controller.leases_held();
+    tasks.reconcile(LeaderLoop::new(fleet, dns_controller), dns::controller::PACE);
+    let elastic_ips = ElasticIpController::new(renderer.clone(), fitness.clone(), ec2, leases);
+    tasks.reconcile(LeaderLoop::new(fleet, elastic_ips), elastic::controller::PACE);
     let (writer, handle) = (api.certificates.clone(), api.acme.clone());
-    let orders = AcmeController::new(writer, handle, &api.credentials, Arc::clone(&zones));
-    tasks.reconcile(LeaderLoop::new(fleet, orders), acme::controller::PACE);
+    let acme_controller = AcmeController::new(writer, handle, &api.credentials, Arc::clone(&zones));
+    tasks.reconcile(LeaderLoop::new(fleet, acme_controller), acme::controller::PACE);
     let expiry = ExpiryController::new(fleet);
     tasks.reconcile(LeaderLoop::new(fleet, expiry), expiry::PACE);
     let members = MembersController::new(fleet, config.member_retention(), ec2);

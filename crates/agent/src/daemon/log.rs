@@ -1,4 +1,4 @@
-//! The agent's log: lines on standard error, as text or JSON.
+//! Logging to stderr, as text or JSON.
 
 mod lines;
 
@@ -8,10 +8,10 @@ use crate::config::{LogConfig, LogFormat};
 
 pub(crate) use lines::Flush;
 
-/// The lines that `config` asks for.
+/// Builds the log filter from `config`.
 ///
 /// # Errors
-/// When the filter is not in the notation of `EnvFilter`; it names the part that is wrong.
+/// Fails if the filter is not valid `EnvFilter` syntax.
 pub(crate) fn filter(config: &LogConfig) -> Result<EnvFilter, String> {
     EnvFilter::try_new(with_agent_crates(&config.filter)).map_err(|error| {
         format!(
@@ -21,23 +21,22 @@ pub(crate) fn filter(config: &LogConfig) -> Result<EnvFilter, String> {
     })
 }
 
-/// Begins logging for the whole process. A second call changes nothing. What is returned writes what is left when it is
-/// dropped.
+/// Installs the global subscriber, unless one is already installed. The returned guard flushes the log when dropped.
 ///
 /// # Errors
-/// As [`filter`].
+/// See [`filter`].
 pub(crate) fn begin(config: &LogConfig) -> Result<Flush, String> {
     let filter = filter(config)?;
     let (writer, flush) = lines::to(std::io::stderr());
-    let lines = tracing_subscriber::fmt()
+    let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(writer)
         .with_ansi(false);
-    let begun = match config.format {
-        LogFormat::Text => lines.try_init(),
-        LogFormat::Json => lines.json().flatten_event(true).try_init(),
+    let result = match config.format {
+        LogFormat::Text => builder.try_init(),
+        LogFormat::Json => builder.json().flatten_event(true).try_init(),
     };
-    if let Err(error) = begun {
+    if let Err(error) = result {
         tracing::debug!(%error, "logging is already initialized");
     }
     Ok(flush)
@@ -50,7 +49,7 @@ fn with_agent_crates(filter: &str) -> String {
     let suffixes = suffixes.filter(|suffix| suffix.is_empty() || suffix.starts_with('='));
     let crates = ["state", "dataplane", "changes", "controllers"];
     let added = suffixes.flat_map(|suffix| crates.map(|name| format!("hafleet_{name}{suffix},")));
-    // A later directive for the same target wins, so the user's own ones come last.
+    // A later directive for the same target wins, so the user's directives come last.
     added.chain([filter.to_owned()]).collect()
 }
 
@@ -78,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn agent_target_selects_the_crates_that_were_split_from_it() {
+    fn agent_target_includes_split_crates() {
         assert_eq!(debug_targets("info"), [false; 4]);
         assert_eq!(
             debug_targets("hafleet_agent=debug,info"),

@@ -1,11 +1,13 @@
-//! Start and end of an agent, and what it tells its supervisor.
+//! Startup, supervision and shutdown of the agent.
 //!
-//! - [`run`]: from start to end. [`start`]: which part gets what; [`resources`]: what may be missing for a while.
-//! - [`settings`]: what the agent's file means for the machine. [`leader_tasks`]: the loops that work on the leader.
-//! - [`standalone`]: HAProxy before there is a fleet, and without one; [`standalone_marker`] tells others on the machine.
-//! - [`mod@check`]: what is looked at before an agent starts. [`mod@error`]: why one ends.
-//! - [`tasks`]: the agent's tasks, watched in one place.
-//! - [`log`], [`notify`]: the process and its surroundings.
+//! - [`run`] is the entry point. [`resources`] opens what may be temporarily unavailable, and [`start`] wires the
+//!   components together.
+//! - [`settings`] derives component settings from `agent.toml`. [`leader_tasks`] starts the leader's controllers.
+//! - [`standalone`] manages HAProxy until the agent can join its fleet. [`standalone_marker`] reports that state to
+//!   local commands.
+//! - [`mod@check`] implements `hafleet agent --check`. [`adopt`] takes over a running HAProxy.
+//! - [`tasks`] supervises the agent's tasks. [`mod@error`] lists the fatal errors.
+//! - [`log`] sets up logging, and [`notify`] reports to systemd.
 
 pub(crate) mod adopt;
 pub(crate) mod check;

@@ -1,4 +1,4 @@
-//! What the agent tells the service manager that has started it (sd_notify(3)); nothing where none has.
+//! Notifications to the service manager, as in sd_notify(3). They have no effect without a service manager.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,55 +7,55 @@ use hafleet_cluster::View;
 use sd_notify::NotifyState;
 use tokio::sync::watch;
 
-/// How long HAProxy may take to start, in microseconds: large configurations take their time, as do names that nobody resolves.
+/// The startup timeout in microseconds. Large configurations and unresolvable host names make HAProxy slow to start.
 const START: u32 = 600_000_000;
 
-/// HAProxy is about to start.
+/// Extends the startup timeout before HAProxy is started.
 pub(crate) fn starting() {
     tell(&[NotifyState::ExtendTimeoutUsec(START)]);
 }
 
-/// HAProxy has what it needs, and serves what it can: units that come after the agent's may start.
+/// Reports readiness, so that units ordered after the agent can start.
 pub(crate) fn ready() {
     tell(&[NotifyState::Ready]);
 }
 
-/// Says after `patience` that all is ready, whether that was said before or not: it counts once.
-pub(crate) fn ready_within(patience: Duration) {
+/// Reports readiness after `delay`. The service manager ignores repeated notifications.
+pub(crate) fn ready_within(delay: Duration) {
     tokio::spawn(async move {
-        tokio::time::sleep(patience).await;
+        tokio::time::sleep(delay).await;
         ready();
     });
 }
 
-/// Says again and again that this process lives, if the service manager wants to know (`WatchdogSec=`).
+/// Spawns a task that pings the watchdog, if the unit sets `WatchdogSec=`.
 pub(crate) fn keep_alive() {
-    let Some(limit) = sd_notify::watchdog_enabled() else {
+    let Some(timeout) = sd_notify::watchdog_enabled() else {
         return;
     };
     tokio::spawn(async move {
         loop {
             tell(&[NotifyState::Watchdog]);
-            tokio::time::sleep(limit / 3).await;
+            tokio::time::sleep(timeout / 3).await;
         }
     });
 }
 
-/// What `systemctl status` shows of the agent.
+/// Sets the status text that `systemctl status` shows.
 pub(crate) fn status(text: &str) {
-    // It is one line.
+    // The status must be a single line.
     let line = text.lines().collect::<Vec<_>>().join("; ");
     tell(&[NotifyState::Status(&line)]);
 }
 
-/// Tells the service manager who leads and what HAProxy runs, now and after each change.
+/// Keeps the status text up to date with the current leader and the running spec revision.
 pub(crate) async fn follow(mut view: watch::Receiver<Arc<View>>, fleet: String) {
     let mut last = String::new();
     loop {
-        let now = standing(&view.borrow_and_update(), &fleet);
-        if now != last {
-            status(&now);
-            last = now;
+        let current = standing(&view.borrow_and_update(), &fleet);
+        if current != last {
+            status(&current);
+            last = current;
         }
         if view.changed().await.is_err() {
             std::future::pending::<()>().await;
@@ -63,6 +63,7 @@ pub(crate) async fn follow(mut view: watch::Receiver<Arc<View>>, fleet: String) 
     }
 }
 
+/// Formats the status text. The CLI's `systemd` module matches "in fleet" and "no leader".
 fn standing(view: &View, fleet: &str) -> String {
     let Some(own) = view.own() else {
         return format!("in fleet {fleet}");
@@ -72,14 +73,14 @@ fn standing(view: &View, fleet: &str) -> String {
         Some(leader) => format!("the leader is {leader}"),
         None => "no leader".to_owned(),
     };
-    let runs = match own.report.apply.running() {
+    let running = match own.report.apply.running() {
         Some(revision) => format!("HAProxy runs spec {revision}"),
         None => "HAProxy is not running the fleet's spec".to_owned(),
     };
-    format!("in fleet {fleet} as {}; {leader}; {runs}", own.report.id)
+    format!("in fleet {fleet} as {}; {leader}; {running}", own.report.id)
 }
 
-/// The agent is about to end.
+/// Reports that the agent is shutting down.
 pub(crate) fn stopping() {
     tell(&[NotifyState::Stopping]);
 }

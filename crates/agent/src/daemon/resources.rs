@@ -1,5 +1,5 @@
-//! What an agent needs to take part in its fleet, all that may be missing for a while: certificates, its ports, the store; and
-//! the cluster that it joins with them.
+//! Opens the resources that an agent needs to join its fleet, such as certificates, ports and the store, and starts the
+//! cluster layer. Any of them may be temporarily unavailable.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ use crate::trust::node_certificate::{self, OwnCertificateError};
 use crate::trust::revocations::RevocationStore;
 use crate::trust::tokens::Tokens;
 
-/// All of it, opened.
+/// The open resources of an agent that is ready to start its components.
 pub(crate) struct Parts {
     pub(crate) credentials: Arc<Credentials>,
     pub(crate) revocations: RevocationStore,
@@ -31,7 +31,7 @@ pub(crate) struct Parts {
     pub(crate) callers: Option<(lb_agent::Settings, Port)>,
     pub(crate) elb: Option<(elb::Settings, Port)>,
     pub(crate) http: Option<(HttpConfig, Port)>,
-    /// The tokens of new nodes, and the port where they ask.
+    /// The join tokens and the port of the join listener.
     pub(crate) joins: (Tokens, Port),
     pub(crate) ports: Ports,
     pub(crate) own: LocalConfigStore,
@@ -44,16 +44,16 @@ pub(crate) struct Parts {
 }
 
 impl Parts {
-    /// Opens all of it and joins the cluster, or does neither: the store comes last, which takes longest.
+    /// Opens all resources and joins the cluster. The store is opened last, because that takes longest.
     ///
     /// # Errors
-    /// What is missing.
+    /// Returns the first failure, and releases everything opened before it.
     pub(crate) async fn open(config: &Config) -> Result<Self, AgentError> {
         let credentials = Arc::new(own_credentials(config)?);
         let revocations = open_revocations(config, &credentials)?;
-        let remembered = config.data_dir.join("address");
-        let twin = find_twin(&credentials, config.address(), &config.seeds, &remembered).await;
-        if let Some(address) = twin {
+        let address_file = config.data_dir.join("address");
+        let duplicate = find_twin(&credentials, config.address(), &config.seeds, &address_file).await;
+        if let Some(address) = duplicate {
             return Err(AgentError::Twin {
                 node: config.node_id.clone(),
                 address,
@@ -62,13 +62,13 @@ impl Parts {
         }
         let listener = listen(config.listen())?;
         let ports = Ports::default();
-        let callers = callers_of_lb_agent(config, &credentials, &ports)?;
+        let lb_agent = callers_of_lb_agent(config, &credentials, &ports)?;
         let elb = config.elb.as_ref();
         let elb = elb.map(|elb| (elb.clone(), ports.port("elb.listen", elb.listen)));
         let http = config.http.as_ref();
         let http = http.map(|http| (http.clone(), ports.port("http.listen", http.listen)));
         let joins = open_joins(config, &credentials, &ports)?;
-        let own = own_configuration(config)?;
+        let local_config = own_configuration(config)?;
         let audit = AuditLog::open(config.node_id.clone(), &config.audit)
             .map_err(|source| AgentError::Audit { source })?;
         let vault = open_vault(config)?;
@@ -90,12 +90,12 @@ impl Parts {
             credentials,
             revocations,
             listener,
-            callers,
+            callers: lb_agent,
             elb,
             http,
             joins,
             ports,
-            own,
+            own: local_config,
             audit,
             vault,
             peers,
@@ -114,8 +114,8 @@ impl Parts {
     }
 }
 
-/// This node's certificate. One that has ended since the agent ran last is renewed by the fleet's issuer, which is among the
-/// secrets that this node has stored.
+/// Loads the node certificate. If it expired while the agent was down, renews it with the intermediate CA from the
+/// locally stored secrets.
 fn own_credentials(config: &Config) -> Result<Credentials, AgentError> {
     let error = match node_certificate::load(config) {
         Err(error) if error.has_ended() => error,
@@ -123,21 +123,21 @@ fn own_credentials(config: &Config) -> Result<Credentials, AgentError> {
     };
     let renew = || -> Result<Credentials, String> {
         let certificate = node_certificate::files(config).certificate;
-        let before = std::fs::read_to_string(certificate).map_err(|error| error.to_string())?;
-        let before = certificate::describe(&before).map_err(|error| error.to_string())?;
-        let own = Identity::node(config.fleet.clone(), config.node_id.clone());
-        if before.identity.as_ref() != Some(&own) {
+        let expired = std::fs::read_to_string(certificate).map_err(|error| error.to_string())?;
+        let expired = certificate::describe(&expired).map_err(|error| error.to_string())?;
+        let identity = Identity::node(config.fleet.clone(), config.node_id.clone());
+        if expired.identity.as_ref() != Some(&identity) {
             return Err("the certificate belongs to another node".to_owned());
         }
-        let mut why = "the fleet had no intermediate CA when this node was last connected".to_owned();
+        let mut reason = "the fleet had no intermediate CA when this node was last connected".to_owned();
         for issuer in issuer::all(config, &stored_secrets(config)?) {
-            issuer::certify_own(config, &issuer, &before)?;
+            issuer::certify_own(config, &issuer, &expired)?;
             match node_certificate::load(config) {
                 Ok(credentials) => return Ok(credentials),
-                Err(error) => why = with_causes(&error),
+                Err(error) => reason = with_causes(&error),
             }
         }
-        Err(why)
+        Err(reason)
     };
     match renew() {
         Ok(credentials) => {
@@ -145,14 +145,14 @@ fn own_credentials(config: &Config) -> Result<Credentials, AgentError> {
             tracing::info!(%until, "renewed this node's expired certificate");
             Ok(credentials)
         }
-        Err(why) => Err(OwnCertificateError::NotRenewed {
+        Err(reason) => Err(OwnCertificateError::NotRenewed {
             error: Box::new(error),
-            why,
+            why: reason,
         })?,
     }
 }
 
-/// The fleet's secrets as this node has stored them.
+/// Reads and decrypts the secrets from the local store.
 fn stored_secrets(config: &Config) -> Result<Secrets, String> {
     let store = open_store(config).map_err(|error| with_causes(&error))?;
     let newest = store.newest(DocumentKind::Secrets);
@@ -162,19 +162,18 @@ fn stored_secrets(config: &Config) -> Result<Secrets, String> {
     secrets.map_err(|error| with_causes(&error))
 }
 
-/// What this node must not forget.
 pub(crate) fn open_store(config: &Config) -> Result<Arc<Store>, AgentError> {
     Ok(Store::open(config.data_dir.join("state.redb"))?)
 }
 
-/// What opens the fleet's secrets.
+/// Opens the vault that decrypts the fleet's secrets.
 pub(crate) fn open_vault(config: &Config) -> Result<Vault, AgentError> {
     let keyring = config.data_dir.join("fleet-keys.json");
     let (node, fleet) = (config.node_id.clone(), config.fleet.clone());
     Ok(Vault::open(node, fleet, &config.secrets.key_file, keyring)?)
 }
 
-/// The listener for callers of lb-agent, if the agent's file has one.
+/// Checks the lb-agent settings and returns them with their port, if the listener is configured.
 fn callers_of_lb_agent(
     config: &Config,
     credentials: &Credentials,
@@ -183,18 +182,18 @@ fn callers_of_lb_agent(
     let Some(lb_agent) = &config.lb_agent else {
         return Ok(None);
     };
-    let (unreadable, uncounted) = lb_agent.problems(credentials);
-    if !unreadable.is_empty() {
-        return Err(AgentError::LbAgent(unreadable.join("; ")));
+    let (token_errors, certificate_errors) = lb_agent.problems(credentials);
+    if !token_errors.is_empty() {
+        return Err(AgentError::LbAgent(token_errors.join("; ")));
     }
-    for problem in uncounted {
+    for problem in certificate_errors {
         tracing::warn!(problem, "an lb_agent certificate is invalid");
     }
     let port = ports.port("lb_agent.listen", lb_agent.listen);
     Ok(Some((lb_agent.clone(), port)))
 }
 
-/// What this node alone has in place of the fleet's spec.
+/// Opens the store of the local configuration, which replaces the fleet's spec on this node.
 pub(super) fn own_configuration(config: &Config) -> Result<LocalConfigStore, AgentError> {
     let path = config.data_dir.join("own-configuration.json");
     LocalConfigStore::open(path.clone()).map_err(|source| AgentError::OwnConfiguration {
@@ -208,26 +207,27 @@ fn open_revocations(
     credentials: &Arc<Credentials>,
 ) -> Result<RevocationStore, AgentError> {
     let path = config.data_dir.join("revocations");
-    let beside = config.tls.revocations();
-    let opened = RevocationStore::open(Arc::clone(credentials), path.clone(), &beside);
+    let identity_lists = config.tls.revocations();
+    let opened = RevocationStore::open(Arc::clone(credentials), path.clone(), &identity_lists);
     opened.map_err(|source| AgentError::Directory {
         path: path.display().to_string(),
         source,
     })
 }
 
-/// What new nodes need here: always open is the port of an issuer that this node alone has.
+/// Validates the node's own intermediate CA, if it has one, and returns the join tokens and the port of the join
+/// listener.
 fn open_joins(
     config: &Config,
     credentials: &Credentials,
     ports: &Ports,
 ) -> Result<(Tokens, Port), AgentError> {
-    if let Some(own) = config.issuer.own() {
-        joins::issuer(&config.fleet, own, credentials).map_err(AgentError::Issuer)?;
+    if let Some(ca_files) = config.issuer.own() {
+        joins::issuer(&config.fleet, ca_files, credentials).map_err(AgentError::Issuer)?;
     }
-    let tokens = Issuing::tokens_in(&config.data_dir);
-    let tokens = Tokens::open(tokens.clone()).map_err(|error| {
-        let file = tokens.display();
+    let path = Issuing::tokens_in(&config.data_dir);
+    let tokens = Tokens::open(path.clone()).map_err(|error| {
+        let file = path.display();
         AgentError::Issuer(format!(
             "{file}: {error}; remove the file, which invalidates its join tokens"
         ))

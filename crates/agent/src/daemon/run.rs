@@ -1,4 +1,4 @@
-//! An agent from its start to its end.
+//! The agent's entry point and lifecycle.
 
 use std::time::Duration;
 
@@ -17,28 +17,30 @@ use super::tasks::Panics;
 use super::{log, notify};
 use crate::config::Config;
 
-/// How long an agent may take to end; a reload is well within.
+/// The time limit for a graceful shutdown, which is enough to finish a reload.
 const END: Duration = Duration::from_secs(90);
-/// How long an HAProxy that is stopped with its node has for its connections.
+/// How long HAProxy may drain its connections when it is stopped together with its node.
 const HAPROXY_GRACE: Duration = Duration::from_secs(30);
 
-/// Runs an agent until it is told to stop (SIGTERM or SIGINT) or its node has left the fleet. HAProxy goes on serving after
-/// it, unless it was asked to stop with the node. For a process of its own: every panic in it ends the agent.
+/// Runs an agent until it receives SIGTERM or SIGINT, or its node leaves the fleet. HAProxy keeps running afterwards,
+/// unless the request to leave also stops it.
+///
+/// The agent needs a dedicated process, because any panic in the process stops it.
 ///
 /// # Errors
-/// Why it did not start, or which part of it died.
+/// Fails if the agent cannot start or one of its components fails.
 pub async fn run(config: Config, features: Features) -> Result<(), AgentError> {
     let _log = log::begin(&config.log).map_err(AgentError::Log)?;
     keep_memory_private();
     let mut panics = Panics::watch();
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    // From here on SIGHUP ends nothing.
+    // From here on, SIGHUP no longer terminates the process.
     let hangups = signal(SignalKind::hangup())?;
     let stop = CancellationToken::new();
 
     notify::keep_alive();
-    // Traffic comes first: HAProxy serves before anything is known of the fleet.
+    // Start HAProxy before contacting the fleet, so that serving traffic never depends on it.
     let mut standalone = Standalone::begin(&config).await?;
     let ready = {
         let mut ready = std::pin::pin!(standalone.until_ready(&config, &stop));
@@ -51,25 +53,25 @@ pub async fn run(config: Config, features: Features) -> Result<(), AgentError> {
             }
         }
     };
-    let Some(parts) = ready else {
+    let Some(resources) = ready else {
         tracing::info!("agent stopping; HAProxy keeps running");
         return Ok(());
     };
     let (cluster, leaving, mut tasks) =
-        start(&config, features, standalone, parts, hangups, &stop)?;
-    let told = notify::follow(cluster.view(), config.fleet.to_string());
-    tasks.spawn("service manager", told);
+        start(&config, features, standalone, resources, hangups, &stop)?;
+    let status_updates = notify::follow(cluster.view(), config.fleet.to_string());
+    tasks.spawn("service manager", status_updates);
 
-    let ended = tokio::select! {
+    let result = tokio::select! {
         _ = terminate.recv() => Ok(None),
         _ = interrupt.recv() => Ok(None),
         left = leaving.done() => Ok(Some(left)),
         error = cluster.failed() => Err(AgentError::Died(error)),
-        // It says more of a panic than the end of its task does.
+        // The panic hook reports more detail than the task's `JoinError`.
         fall = panics.first() => Err(AgentError::Fell(fall)),
         fall = tasks.fallen() => Err(AgentError::Fell(fall)),
     };
-    match &ended {
+    match &result {
         Ok(None) => tracing::info!("agent stopping; HAProxy keeps running"),
         Ok(Some(_)) => tracing::info!("this node has left the fleet; agent stopping"),
         Err(error) => {
@@ -77,40 +79,40 @@ pub async fn run(config: Config, features: Features) -> Result<(), AgentError> {
         }
     }
     notify::stopping();
-    let end = async {
+    let shutdown = async {
         cluster.shutdown().await;
         stop.cancel();
-        // A reload that is under way is brought to its end.
+        // Let a reload in progress finish.
         tasks.finish(DATA_PLANE).await;
     };
-    if tokio::time::timeout(END, end).await.is_err() {
+    if tokio::time::timeout(END, shutdown).await.is_err() {
         tracing::error!("graceful shutdown timed out; aborting the remaining tasks");
     }
     drop(tasks);
-    if ended?.is_some_and(|left| left.stops_haproxy) && !config.witness {
+    if result?.is_some_and(|left| left.stops_haproxy) && !config.witness {
         stop_haproxy(&config, HAPROXY_GRACE).await?;
     }
     Ok(())
 }
 
-/// Ends the HAProxy that an agent with `config` has left running: softly, and by force after `grace`.
+/// Stops the HAProxy that an agent left running: gracefully at first, and forcibly after `grace`.
 ///
 /// # Errors
-/// When its directory cannot be used.
+/// Fails if HAProxy's directory is unusable.
 pub async fn stop_haproxy(config: &Config, grace: Duration) -> Result<(), AgentError> {
     Proxy::open(settings(config)).await?.stop(grace).await;
     Ok(())
 }
 
-/// Keeps the agent's memory, which has keys in it, out of files: has the kernel write no core dump of this process, and let no other process of the same user look into its memory or
-/// its environment. HAProxy, which it starts, may still be told to dump core by its own `set-dumpable`.
+/// Protects the private keys in memory: disables core dumps, and prevents other processes of the same user from reading
+/// this process's memory or environment. HAProxy can still enable its own core dumps with `set-dumpable`.
 fn keep_memory_private() {
     let limit = rustix::process::getrlimit(Resource::Core);
-    let none = Rlimit {
+    let no_core_dumps = Rlimit {
         current: Some(0),
         maximum: limit.maximum,
     };
-    if let Err(error) = rustix::process::setrlimit(Resource::Core, none) {
+    if let Err(error) = rustix::process::setrlimit(Resource::Core, no_core_dumps) {
         tracing::warn!(%error, "failed to set the core dump size limit");
     }
     if let Err(error) = rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable) {
@@ -118,10 +120,10 @@ fn keep_memory_private() {
     }
 }
 
-/// Runs `hafleet vrrp` until a signal ends it.
+/// Runs `hafleet agent vrrp` until a signal stops it.
 ///
 /// # Errors
-/// If keepalived cannot be supervised.
+/// Fails if keepalived cannot be supervised.
 pub async fn run_vrrp(config: &Config) -> Result<(), VrrpError> {
     let _log = log::begin(&config.log).map_err(VrrpError::Log)?;
     let haproxy_dir = config.haproxy.files_in(&config.data_dir);

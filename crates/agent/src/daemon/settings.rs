@@ -1,4 +1,4 @@
-//! What an agent's file means for the machine: directories, ports, and the settings of its parts.
+//! Derives directories, the listening socket and component settings from the agent configuration.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -30,7 +30,7 @@ pub(crate) fn directories(config: &Config) -> Result<(), AgentError> {
     Ok(())
 }
 
-/// Makes a directory that others may not enter (mode 0750), and sees whether the agent may write there.
+/// Creates a directory with mode 0750 and checks that the agent can write to it.
 fn make(path: &Path) -> std::io::Result<()> {
     file::make_directory_with(path, 0o750)?;
     rustix::fs::access(
@@ -40,7 +40,7 @@ fn make(path: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Takes the agent's own port, without which it is in no fleet.
+/// Binds the agent's gRPC port, which it needs to join a fleet.
 pub(crate) fn listen(address: SocketAddr) -> Result<TcpListener, AgentError> {
     bind(address).map_err(|source| AgentError::Listen { address, source })
 }
@@ -66,7 +66,7 @@ pub(crate) fn settings(config: &Config) -> Settings {
     }
 }
 
-/// Keys and secrets that this agent is told of or keeps, which no configuration of HAProxy has a use for. Some may not be there.
+/// Lists the agent's key and secret files, which an HAProxy configuration must not read. Some of them may not exist.
 fn own_files(config: &Config) -> Vec<PathBuf> {
     let mut files = vec![
         config.tls.key.clone(),
@@ -89,9 +89,9 @@ fn own_files(config: &Config) -> Vec<PathBuf> {
     files.extend(config.etcd.key.clone());
     files.extend(config.docker.key.clone());
     files.extend(config.dns_secret_files());
-    let tokens = config.lb_agent.iter().flat_map(|part| &part.tokens);
+    let tokens = config.lb_agent.iter().flat_map(|section| &section.tokens);
     files.extend(tokens.map(|token| token.file.clone()));
-    files.extend(config.http.iter().flat_map(|part| part.tokens.clone()));
+    files.extend(config.http.iter().flat_map(|section| section.tokens.clone()));
     files
 }
 

@@ -1,7 +1,7 @@
-//! This node's HAProxy before there is a fleet, and without one.
+//! Standalone mode, in which the agent manages the local HAProxy without a fleet.
 //!
-//! An agent that starts has HAProxy serve first: what it ran last, which needs neither certificate nor store nor peers. Until
-//! the agent can take part in its fleet it looks after HAProxy alone, says what is in its way, and tries again.
+//! At startup the agent first restores HAProxy's last configuration, which needs no node certificate, store or peers.
+//! Until it can join its fleet, the agent keeps HAProxy running, reports the error and retries.
 
 use std::time::{Duration, Instant};
 
@@ -17,29 +17,29 @@ use super::settings::{directories, settings};
 use super::standalone_marker::Apart;
 use crate::config::Config;
 
-/// For how long a machine that starts waits for the agent's port besides HAProxy.
+/// How long the readiness notification waits for the agent's port to open after HAProxy has started.
 const OPENING: Duration = Duration::from_secs(5);
-/// Between two looks at HAProxy.
+/// The interval between checks of the HAProxy process.
 const LOOK: Duration = Duration::from_secs(1);
-/// Between two attempts to take part, and how many times longer than an attempt it is at least: opening a large store takes a
-/// while.
+/// The minimum delay between attempts to join the fleet.
 const RETRY: Duration = Duration::from_secs(2);
+/// The delay is also at least this multiple of the last attempt's duration, because opening a large store is slow.
 const RETRY_SHARE: u32 = 10;
 
-/// The HAProxy of a node whose agent does not take part in its fleet yet.
+/// The local HAProxy, before the agent has joined its fleet.
 pub(crate) struct Standalone {
-    /// None of a witness.
+    /// `None` on a witness.
     pub(crate) proxy: Option<Proxy>,
     pub(crate) inspector: Inspector,
-    /// What was last said to go wrong with HAProxy.
+    /// The last logged HAProxy error, kept to avoid logging it repeatedly.
     complaint: Option<String>,
 }
 
 impl Standalone {
-    /// Finds this node's HAProxy, or starts what it ran last.
+    /// Attaches to the running HAProxy, or starts HAProxy with its last configuration.
     ///
     /// # Errors
-    /// When there is no HAProxy to look after. That it does not start is none: it is tried again.
+    /// Fails if the HAProxy binary or its directories are unusable. A failure to start HAProxy is retried instead.
     pub(crate) async fn begin(config: &Config) -> Result<Self, AgentError> {
         notify::starting();
         directories(config)?;
@@ -62,7 +62,8 @@ impl Standalone {
             complaint: None,
         };
         if config.haproxy.process().is_service() {
-            // HAProxy's unit may wait for ours, and must not wait for itself.
+            // HAProxy's unit may be ordered after the agent's, so starting it before reporting readiness could
+            // deadlock.
             notify::ready();
         }
         standalone.restore().await;
@@ -70,43 +71,45 @@ impl Standalone {
         Ok(standalone)
     }
 
-    /// Looks after HAProxy until all is there that it takes to be in the fleet. None when `stop` came first.
+    /// Keeps HAProxy running until all resources needed to join the fleet are open. Returns `None` if `stop` is
+    /// cancelled first.
     ///
     /// # Errors
-    /// When nothing is to be expected from waiting.
+    /// Fails on an error that retrying cannot fix.
     pub(crate) async fn until_ready(
         &mut self,
         config: &Config,
         stop: &CancellationToken,
     ) -> Result<Option<Parts>, AgentError> {
-        let mut apart: Option<Apart> = None;
+        let mut marker: Option<Apart> = None;
         while !stop.is_cancelled() {
-            let begun = Instant::now();
+            let start = Instant::now();
             let opened = Parts::open(config).await;
-            // The agent listens, or says why not: whoever has started it may ask it now.
+            // The agent is now either listening or about to report why not, so the service manager need not wait any
+            // longer.
             notify::ready();
             let error = match opened {
-                Ok(parts) => {
-                    if apart.is_some() {
+                Ok(resources) => {
+                    if marker.is_some() {
                         tracing::info!("the error that kept this node out of its fleet is resolved");
                     }
                     Apart::clear(config);
-                    return Ok(Some(parts));
+                    return Ok(Some(resources));
                 }
                 Err(error) if !error.may_pass() => return Err(error),
                 Err(error) => with_causes(&error),
             };
-            if apart.as_ref().is_none_or(|apart| apart.reason != error) {
+            if marker.as_ref().is_none_or(|marker| marker.reason != error) {
                 tracing::error!(
                     reason = error,
                     "this node cannot join its fleet; managing HAProxy in standalone mode and retrying"
                 );
                 notify::status(&format!("managing HAProxy in standalone mode: {error}"));
-                let since_ms = apart.as_ref().map(|apart| apart.since_ms);
-                apart = Some(Apart::note(config, error, since_ms));
+                let since_ms = marker.as_ref().map(|marker| marker.since_ms);
+                marker = Some(Apart::note(config, error, since_ms));
             }
-            let next = Instant::now() + RETRY.max(begun.elapsed() * RETRY_SHARE);
-            while Instant::now() < next && !stop.is_cancelled() {
+            let retry_at = Instant::now() + RETRY.max(start.elapsed() * RETRY_SHARE);
+            while Instant::now() < retry_at && !stop.is_cancelled() {
                 self.look().await;
                 tokio::select! {
                     () = stop.cancelled() => {}
@@ -153,10 +156,10 @@ impl Standalone {
     }
 }
 
-/// Puts the fleet's certificates back that were in memory and went with it, as far as this node can open them by itself.
-/// HAProxy does without the others for now.
+/// Restores the fleet's certificate files after the in-memory file system that held them was cleared. HAProxy runs
+/// without any certificates that this node cannot decrypt on its own.
 fn restore_certificates(config: &Config, proxy: &Proxy) {
-    let restored = || -> Result<(), String> {
+    let restore = || -> Result<(), String> {
         let store = open_store(config).map_err(|error| with_causes(&error))?;
         let newest = store.newest(DocumentKind::Secrets);
         let newest = newest.map_err(|error| with_causes(&error))?;
@@ -165,7 +168,7 @@ fn restore_certificates(config: &Config, proxy: &Proxy) {
         hold_certificates(newest.as_ref(), &vault, inspector.certificates())
             .map_err(|error| with_causes(&error))
     };
-    if let Err(error) = restored() {
+    if let Err(error) = restore() {
         tracing::error!(
             error,
             "the fleet's certificates were lost from memory and cannot be restored yet"

@@ -1,5 +1,5 @@
-//! A note on this machine that its agent does not take part in its fleet, and why. Commands on the machine read it: such an agent
-//! answers nothing over the network.
+//! A marker file that records why the agent cannot participate in its fleet. Local commands read the file, because an
+//! agent in standalone mode does not serve the API.
 
 use std::fs;
 use std::path::PathBuf;
@@ -10,41 +10,41 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::Config;
 
-/// An agent that runs and does not take part in its fleet: it looks after HAProxy alone.
+/// The state of an agent that manages HAProxy but does not participate in its fleet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Apart {
-    /// What is in its way, and what to do about it.
+    /// The error that prevents participation, including its remedy.
     pub reason: String,
-    /// Since when, in milliseconds since 1970.
+    /// The time at which standalone mode started, in milliseconds since the Unix epoch.
     pub since_ms: i64,
-    /// The agent.
+    /// The agent's process, used to detect a stale marker.
     process: Option<ProcessId>,
 }
 
 impl Apart {
-    /// What the agent with `config` has noted on this machine. None where it takes part, or does not run.
+    /// Reads the marker. Returns `None` if the agent participates in its fleet or is not running.
     pub fn read(config: &Config) -> Option<Self> {
         let text = fs::read_to_string(note(config)).ok()?;
-        let apart: Self = serde_json::from_str(&text).ok()?;
-        apart.process?.is_alive().then_some(apart)
+        let marker: Self = serde_json::from_str(&text).ok()?;
+        marker.process?.is_alive().then_some(marker)
     }
 
-    /// Notes it of this process. That it cannot be written is no reason to do anything else: the log says it too.
+    /// Writes the marker for this process. A failed write is tolerated, because the log also has the reason.
     pub(crate) fn note(config: &Config, reason: String, since_ms: Option<i64>) -> Self {
         let now = || jiff::Timestamp::now().as_millisecond();
-        let apart = Self {
+        let marker = Self {
             reason,
             since_ms: since_ms.unwrap_or_else(now),
             process: ProcessId::of(std::process::id()),
         };
-        let text = serde_json::to_string_pretty(&apart).unwrap_or_default();
+        let text = serde_json::to_string_pretty(&marker).unwrap_or_default();
         if let Err(error) = file::write(&note(config), text.as_bytes(), file::PUBLIC) {
             tracing::debug!(%error, "failed to write the standalone marker");
         }
-        apart
+        marker
     }
 
-    /// The agent takes part, or ends.
+    /// Removes the marker when the agent joins its fleet or exits.
     pub(crate) fn clear(config: &Config) {
         let _ = file::remove(&note(config));
     }
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_told_while_the_agent_lives() {
+    fn marker_is_valid_only_while_agent_runs() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("agent.toml");
         let data = dir.path().display();
@@ -69,14 +69,14 @@ mod tests {
         fs::write(&path, text).unwrap();
         let config = Config::load(&path).unwrap();
         assert_eq!(Apart::read(&config), None);
-        let noted = Apart::note(&config, "the store is damaged".into(), Some(7));
-        assert_eq!(noted.since_ms, 7);
-        assert_eq!(Apart::read(&config), Some(noted.clone()));
-        let dead = Apart {
+        let marker = Apart::note(&config, "the store is damaged".into(), Some(7));
+        assert_eq!(marker.since_ms, 7);
+        assert_eq!(Apart::read(&config), Some(marker.clone()));
+        let stale = Apart {
             process: None,
-            ..noted
+            ..marker
         };
-        fs::write(note(&config), serde_json::to_string(&dead).unwrap()).unwrap();
+        fs::write(note(&config), serde_json::to_string(&stale).unwrap()).unwrap();
         assert_eq!(Apart::read(&config), None, "a stale marker must be ignored");
         Apart::clear(&config);
         assert!(!note(&config).exists());

@@ -1,7 +1,8 @@
-//! Which part of an agent gets what, and in which order they start.
+//! Wires the agent's components together and starts them in order.
 //!
-//! The documents come first, since all others read them. Then comes the API, which has a handle of each part, and the loops, with
-//! HAProxy's first. Listeners come last: whoever calls is answered by what runs already.
+//! The documents are set up first, because every other component reads them. Next come the API, which holds a handle to
+//! each component, and the control loops, starting with HAProxy's. The listeners start last, so that requests only
+//! reach running components.
 
 use std::sync::Arc;
 
@@ -71,7 +72,7 @@ use crate::trust::security::Guarded;
 /// The name of the task that owns HAProxy.
 pub(super) const DATA_PLANE: &str = "HAProxy";
 
-/// Starts every part of an agent, until `stop`.
+/// Starts all components of the agent. They run until `stop` is cancelled.
 pub(super) fn start(
     config: &Config,
     features: Features,
@@ -94,7 +95,7 @@ pub(super) fn start(
         is_witness: config.witness,
         ..Renderer::new(fleet.clone(), inspector, &config.data_dir)
     };
-    let (tokens, door) = parts.joins;
+    let (tokens, join_port) = parts.joins;
     let issuing = Arc::new(Issuing {
         issuers: Issuers {
             config: Arc::new(config.clone()),
@@ -103,12 +104,12 @@ pub(super) fn start(
         },
         tokens,
         admissions: Admissions::open(&config.data_dir),
-        door: Door::at(door),
+        door: Door::at(join_port),
         credentials: Arc::clone(&credentials),
         cluster: cluster.clone(),
         audit: parts.audit.clone(),
     });
-    let (traces, sent) = Traces::new(config.node_id.clone(), config.traces.is_some());
+    let (traces, trace_receiver) = Traces::new(config.node_id.clone(), config.traces.is_some());
     let incoming = Incoming::with_limits(parts.listener, &credentials, config.limits.connections())
         .map_err(|error| AgentError::Server(error.to_string()))?;
     let local = LocalNode::new(renderer.clone(), parts.own, &config.data_dir);
@@ -176,10 +177,10 @@ pub(super) fn start(
     if let Some(proxy) = proxy {
         spawn_haproxy(&mut tasks, config, &api, proxy, stop);
     }
-    // Loops of every node.
-    if let Some((collector, parts)) = config.traces.clone().zip(sent) {
+    // Loops that run on every node.
+    if let Some((collector, receiver)) = config.traces.clone().zip(trace_receiver) {
         let names = (&config.fleet, &config.node_id);
-        let traces = OtlpLoop::new(collector, names, cluster.clone(), parts);
+        let traces = OtlpLoop::new(collector, names, cluster.clone(), receiver);
         tasks.reconcile(traces, otlp::PACE);
     }
     spawn_node(&mut tasks, config, &api, parts.ports);
@@ -188,7 +189,7 @@ pub(super) fn start(
     spawn_trust(&mut tasks, &api.trust);
     let joins = join_listener::serve(issuing, config.limits.connections(), stop.clone());
     tasks.spawn_fallible("issuer", joins);
-    // Loops that work while this node leads.
+    // Loops that are active only on the leader.
     spawn_leader_tasks(&mut tasks, config, features, &api, stop);
     let leaving = api.leaving.clone();
     tasks.spawn(
@@ -200,14 +201,14 @@ pub(super) fn start(
     let gate = Gate::new(Arc::clone(&credentials), Arc::new(api.audit.clone()));
     let rollouts = LeaderLoop::new(&fleet, RolloutController::new(api.rollouts.clone()));
     tasks.reconcile(rollouts, rollout::controller::PACE);
-    let callers = lb_agent::serve(
+    let lb_agent_server = lb_agent::serve(
         parts.callers,
         api.clone(),
         gate.clone(),
         config.limits.clone(),
         stop.clone(),
     );
-    tasks.spawn_fallible("listener for callers of lb-agent", callers);
+    tasks.spawn_fallible("listener for callers of lb-agent", lb_agent_server);
     let elb = elb::serve(
         parts.elb,
         api.clone(),
@@ -233,7 +234,7 @@ pub(super) fn start(
     let (health, services) = services(api.clone(), parts.peers)?;
     let guard = RequestGuard::new(limits.clone());
     let relay = Relay::new(Arc::new(fleet.clone()));
-    let inside = guard.layer(gate.layer(relay.layer(services.clone())));
+    let dashboard_service = guard.layer(gate.layer(relay.layer(services.clone())));
     let sources = Sources {
         fleet,
         local: api.local,
@@ -247,15 +248,15 @@ pub(super) fn start(
         handshakes: incoming.counts(),
         logins: api.logins,
     };
-    let pages = http::serve(
+    let http_server = http::serve(
         http,
         sources,
         Arc::clone(&credentials),
-        inside,
+        dashboard_service,
         config.limits.connections(),
         stop.clone(),
     );
-    tasks.spawn_fallible("HTTP listener", pages);
+    tasks.spawn_fallible("HTTP listener", http_server);
     let server = limits.server();
     let server = server
         .layer(MapResponseLayer::new(clocks::dated))
@@ -275,7 +276,8 @@ pub(super) fn start(
     Ok((cluster, leaving, tasks))
 }
 
-/// Has HAProxy reload at each SIGHUP, as `systemctl reload` sends it: files that its configuration names are read again.
+/// Reloads HAProxy on each SIGHUP, which `systemctl reload` sends. HAProxy then rereads the files that its
+/// configuration refers to.
 async fn reload_on(mut hangups: Signal, reloads: ReloadLog) {
     while hangups.recv().await.is_some() {
         tracing::info!(
@@ -302,9 +304,9 @@ fn spawn_haproxy(
     if let Some(blocks) = BlocklistController::new(&api.blocklist) {
         tasks.reconcile(blocks, blocklist::controller::PACE);
     }
-    let saved = config.data_dir.join("traffic.json");
+    let traffic_file = config.data_dir.join("traffic.json");
     let (specs, monitor) = (api.fleet.specs.clone(), api.queries.monitor.clone());
-    let traffic = Traffic::open(cluster.clone(), specs, monitor, saved);
+    let traffic = Traffic::open(cluster.clone(), specs, monitor, traffic_file);
     let (inspector, activity) = (renderer.inspector.clone(), api.status.activity.clone());
     let health = HealthLoop::new(
         inspector.clone(),
@@ -336,23 +338,23 @@ fn spawn_haproxy(
     }
 }
 
-/// Starts the loops that follow host names, the machine, VIPs and clocks.
+/// Starts the loops that resolve host names, monitor the host and its clock, and manage VIPs.
 fn spawn_node(tasks: &mut Tasks, config: &Config, api: &AdminApi, ports: Ports) {
     let (fleet, renderer) = (&api.fleet, &api.local.renderer);
-    let names = ResolverLoop::new(renderer.resolver.clone(), fleet.specs.clone());
-    tasks.reconcile(names, resolver::PACE);
-    let trouble = Trouble::default();
-    let machine = MachineLoop::new(config, ports, renderer, trouble.clone());
+    let resolver_loop = ResolverLoop::new(renderer.resolver.clone(), fleet.specs.clone());
+    tasks.reconcile(resolver_loop, resolver::PACE);
+    let vrrp_condition = Trouble::default();
+    let machine = MachineLoop::new(config, ports, renderer, vrrp_condition.clone());
     tasks.reconcile(machine, conditions::PACE);
     if !config.witness {
-        let addresses = VrrpController::new(fleet.clone(), &config.data_dir, trouble);
-        tasks.reconcile(addresses, vrrp::controller::PACE);
+        let vips = VrrpController::new(fleet.clone(), &config.data_dir, vrrp_condition);
+        tasks.reconcile(vips, vrrp::controller::PACE);
     }
     let clocks = ClockLoop::new(fleet.clone(), config.data_dir.clone());
     tasks.reconcile(clocks, clocks::PACE);
 }
 
-/// Starts what keeps certificates, lists of revoked ones and the keys to the fleet's secrets good.
+/// Starts the loops that maintain the node certificate, admissions, revocation lists and encryption keys.
 fn spawn_trust(tasks: &mut Tasks, trust: &TrustApi) {
     let cluster = trust.fleet.cluster.clone();
     tasks.reconcile(SealingLoop::new(trust.fleet.clone()), sealing::PACE);
@@ -364,15 +366,15 @@ fn spawn_trust(tasks: &mut Tasks, trust: &TrustApi) {
     tasks.reconcile(revocations, revocations::PACE);
 }
 
-/// What this agent answers over gRPC, and what says that it does.
+/// Builds the gRPC services and the reporter for the gRPC health service.
 fn services(api: AdminApi, peers: PeerServer) -> Result<(HealthReporter, Routes), AgentError> {
-    let unreadable = |error| AgentError::Server(with_causes(&error));
+    let server_error = |error| AgentError::Server(with_causes(&error));
     let (reporter, health) = tonic_health::server::health_reporter();
     let (mut services, queries) = (RoutesBuilder::default(), Arc::new(api.queries.clone()));
     services
         .add_service(health)
-        .add_service(hafleet_api::reflection().map_err(unreadable)?)
-        .add_service(hafleet_api::reflection_v1alpha().map_err(unreadable)?)
+        .add_service(hafleet_api::reflection().map_err(server_error)?)
+        .add_service(hafleet_api::reflection_v1alpha().map_err(server_error)?)
         .add_service(hafleet_api::server(api))
         .add_service(QueryService::server(queries))
         .add_service(peers);

@@ -1,8 +1,8 @@
-//! The tasks of an agent, watched in one place: when one of them ends that should not, or panics, the agent ends, to be
-//! started anew, rather than go on as half of itself.
+//! Task supervision. If a task exits unexpectedly or panics, the agent exits so that its service manager restarts it,
+//! instead of running with a component missing.
 //!
-//! [`Tasks`] has the agent's own, each with its name. What other crates and libraries start (connections, gossip, waits
-//! on the disk) is not handed to anybody, so [`Panics`] hears of every panic in the process, wherever it is.
+//! [`Tasks`] holds the agent's own named tasks. Tasks that other crates spawn (connections, gossip, disk I/O) have no
+//! handle here, so [`PanicWatcher`] observes every panic in the process.
 
 use std::any::Any;
 use std::collections::HashMap;
@@ -15,21 +15,21 @@ use tokio::task::{Id, JoinSet};
 use tokio_util::sync::CancellationToken;
 
 tokio::task_local! {
-    /// The name of the task that runs.
+    /// The name of the current task.
     static NAME: &'static str;
 }
 
-/// Makes the task of that name panic at its start: for tests of what becomes of the agent then, and not in what is
-/// released.
+/// The environment variable that names a task to panic at startup. It exists only in debug builds, for supervision
+/// tests.
 #[cfg(debug_assertions)]
 const PANIC_VARIABLE: &str = "HAFLEET_TEST_PANIC";
 
-/// What brought the agent down.
+/// An unexpected exit or panic of a task, which stops the agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fall {
-    /// The name of the task; of one that nobody named, where in the code it was.
+    /// The task's name, or the source location of the panic if the task has no name.
     pub task: String,
-    /// What became of it, in words.
+    /// A predicate that describes the failure, such as `panicked: …`.
     pub how: String,
 }
 
@@ -39,7 +39,7 @@ impl fmt::Display for Fall {
     }
 }
 
-/// Tasks that run for as long as the agent does. Dropping it ends them.
+/// The named tasks that run for the lifetime of the agent. Dropping the set aborts them.
 #[derive(Debug, Default)]
 pub(crate) struct Tasks {
     stop: CancellationToken,
@@ -48,7 +48,7 @@ pub(crate) struct Tasks {
 }
 
 impl Tasks {
-    /// None yet. Loops among them end with `stop`.
+    /// Creates an empty set whose control loops exit when `stop` is cancelled.
     pub(crate) fn until(stop: &CancellationToken) -> Self {
         Self {
             stop: stop.clone(),
@@ -56,12 +56,11 @@ impl Tasks {
         }
     }
 
-    /// Runs a loop under its own name.
-    pub(crate) fn reconcile<R: Reconcile + 'static>(&mut self, subject: R, pace: Pace) {
-        self.spawn(R::NAME, reconcile::run(subject, pace, self.stop.clone()));
+    /// Spawns a control loop under its `Reconcile::NAME`.
+    pub(crate) fn reconcile<R: Reconcile + 'static>(&mut self, reconciler: R, pace: Pace) {
+        self.spawn(R::NAME, reconcile::run(reconciler, pace, self.stop.clone()));
     }
 
-    /// Runs `task` under that name.
     pub(crate) fn spawn(
         &mut self,
         name: &'static str,
@@ -73,7 +72,7 @@ impl Tasks {
         });
     }
 
-    /// As [`Tasks::spawn`], of one that says why it cannot go on.
+    /// Spawns a task that can fail with an error message.
     pub(crate) fn spawn_fallible(
         &mut self,
         name: &'static str,
@@ -88,36 +87,36 @@ impl Tasks {
         self.names.insert(handle.id(), name);
     }
 
-    /// Ends when the first of them does, in whatever way. Cancel-safe. Never ends when there are none.
+    /// Waits for the first task to exit, fail or panic. Never completes if the set is empty. Cancel-safe.
     pub(crate) async fn fallen(&mut self) -> Fall {
-        let Some(ended) = self.running.join_next_with_id().await else {
+        let Some(result) = self.running.join_next_with_id().await else {
             return std::future::pending().await;
         };
-        let (id, how) = match ended {
+        let (id, description) = match result {
             Ok((id, Ok(()))) => (id, "exited unexpectedly".to_owned()),
             Ok((id, Err(reason))) => (id, format!("failed: {reason}")),
             Err(error) => {
                 let id = error.id();
-                let how = error.try_into_panic().map_or_else(
+                let description = error.try_into_panic().map_or_else(
                     |error| error.to_string(),
                     |panic| format!("panicked: {}", words(&*panic)),
                 );
-                (id, how)
+                (id, description)
             }
         };
         Fall {
             task: self.name(id).to_owned(),
-            how,
+            how: description,
         }
     }
 
-    /// Waits until the one of that name has ended, which the others do as well meanwhile.
+    /// Waits for the task called `name` to exit, reaping other tasks that exit in the meantime.
     pub(crate) async fn finish(&mut self, name: &'static str) {
         while self.names.values().any(|running| *running == name) {
-            let Some(ended) = self.running.join_next_with_id().await else {
+            let Some(result) = self.running.join_next_with_id().await else {
                 return;
             };
-            let id = ended.map_or_else(|error| error.id(), |(id, _)| id);
+            let id = result.map_or_else(|error| error.id(), |(id, _)| id);
             self.names.remove(&id);
         }
     }
@@ -133,46 +132,45 @@ impl Tasks {
     reason = "asked for by a test, and only in debug builds"
 )]
 fn panic_if_asked(name: &str) {
-    if std::env::var(PANIC_VARIABLE).is_ok_and(|asked| asked == name) {
+    if std::env::var(PANIC_VARIABLE).is_ok_and(|requested| requested == name) {
         panic!("{PANIC_VARIABLE} asks for it");
     }
 }
 
-/// What a panic says.
 fn words(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
     text.or_else(|| panic.downcast_ref::<String>().cloned())
         .unwrap_or_else(|| "no message".to_owned())
 }
 
-/// Every panic in this process, since it was asked for.
+/// An observer of panics on any thread of this process.
 #[derive(Debug)]
 pub(crate) struct Panics(watch::Receiver<Option<Fall>>);
 
 impl Panics {
-    /// Begins to listen. What was done at a panic before is done still.
+    /// Installs a panic hook that also calls the previous hook.
     pub(crate) fn watch() -> Self {
-        let (first, seen) = watch::channel(None);
-        let before = std::panic::take_hook();
+        let (sender, receiver) = watch::channel(None);
+        let previous_hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
-            first.send_if_modified(|first| {
+            sender.send_if_modified(|first| {
                 let is_first = first.is_none();
                 if is_first {
                     *first = Some(fall(panic));
                 }
                 is_first
             });
-            // Last: it writes to standard error, which may take for ever.
-            before(panic);
+            // The previous hook runs last, because it writes to stderr, which may block indefinitely.
+            previous_hook(panic);
         }));
-        Self(seen)
+        Self(receiver)
     }
 
-    /// Ends at the first. Cancel-safe.
+    /// Waits for the first panic. Cancel-safe.
     pub(crate) async fn first(&mut self) -> Fall {
         let first = self.0.wait_for(Option::is_some).await;
         match first.ok().and_then(|first| first.clone()) {
-            Some(fall) => fall,
+            Some(failure) => failure,
             None => std::future::pending().await,
         }
     }
@@ -199,19 +197,19 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_first_task_that_ends_is_named_with_what_became_of_it() {
+    async fn first_failure_reports_task_name_and_cause() {
         let mut tasks = Tasks::default();
         tasks.spawn("patient", std::future::pending());
         tasks.spawn("hasty", async {});
-        let fall = tasks.fallen().await;
-        assert_eq!(fall.to_string(), "the task hasty exited unexpectedly");
+        let failure = tasks.fallen().await;
+        assert_eq!(failure.to_string(), "the task hasty exited unexpectedly");
         tasks.spawn("clumsy", async { panic!("over the edge") });
-        let fall = tasks.fallen().await;
-        assert_eq!(fall.to_string(), "the task clumsy panicked: over the edge");
+        let failure = tasks.fallen().await;
+        assert_eq!(failure.to_string(), "the task clumsy panicked: over the edge");
     }
 
     #[tokio::test]
-    async fn one_is_waited_for_while_others_go_on() {
+    async fn waits_for_one_task_while_others_run() {
         let mut tasks = Tasks::default();
         let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
         tasks.spawn("patient", std::future::pending());
@@ -222,23 +220,23 @@ mod tests {
         tasks.finish("never started").await;
     }
 
-    /// Tests have processes of their own, so that the hook is nobody else's.
+    /// The panic hook is global, so this test relies on running in its own process.
     #[tokio::test]
-    async fn a_panic_is_heard_of_wherever_it_is() {
+    async fn panic_in_unnamed_task_reports_location() {
         let mut panics = Panics::watch();
         tokio::spawn(async { panic!("in an unnamed task") });
-        let fall = panics.first().await;
-        assert!(fall.task.contains("tasks.rs"), "{fall}");
-        assert!(fall.how.contains("an unnamed task"), "{fall}");
+        let failure = panics.first().await;
+        assert!(failure.task.contains("tasks.rs"), "{failure}");
+        assert!(failure.how.contains("an unnamed task"), "{failure}");
     }
 
     #[tokio::test]
-    async fn a_panic_in_a_named_task_has_its_name() {
+    async fn panic_in_named_task_reports_name() {
         let mut panics = Panics::watch();
         let mut tasks = Tasks::default();
         tasks.spawn("clumsy", async { panic!("over the edge") });
-        let fall = panics.first().await;
-        assert_eq!(fall.task, "clumsy");
-        assert!(fall.how.contains("over the edge"), "{fall}");
+        let failure = panics.first().await;
+        assert_eq!(failure.task, "clumsy");
+        assert!(failure.how.contains("over the edge"), "{failure}");
     }
 }

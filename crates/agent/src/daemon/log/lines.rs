@@ -1,7 +1,7 @@
-//! Lines on their way to a place that may be full, gone, or slow to take them.
+//! A non-blocking log writer for an output that may be full, closed or slow.
 //!
-//! A thread of their own writes them, so that nobody waits for it but the lines: those that come while too many wait are lost,
-//! as are those that cannot be written. How many were lost is said when lines can be written again.
+//! A dedicated thread writes the lines, so logging never blocks the caller. Lines are dropped when the queue is full or
+//! a write fails. The number of dropped lines is logged after the next successful write.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -13,81 +13,81 @@ use std::time::Duration;
 use hafleet_kit::visible;
 use tracing_subscriber::fmt::MakeWriter;
 
-/// How many lines may wait. At 200 bytes each, this is less than a megabyte.
+/// The capacity of the queue. At 200 bytes per line, a full queue uses less than 1 MB.
 const WAITING: usize = 4_096;
-/// How long the end of the agent waits for lines to be written.
+/// How long shutdown waits for queued lines to be written.
 const PATIENCE: Duration = Duration::from_millis(500);
 
 enum Message {
     Line(Vec<u8>),
-    /// Answered when all before it is written.
+    /// A request that is acknowledged once all earlier lines are written.
     Flush(SyncSender<()>),
 }
 
-/// Takes lines and never waits. Cheap to clone.
+/// The sending side of the log queue. It never blocks and is cheap to clone.
 #[derive(Debug, Clone)]
 pub(super) struct Lines {
     queue: SyncSender<Message>,
     lost: Arc<AtomicU64>,
 }
 
-/// Waits for the lines before it when it is dropped, but not for long.
+/// A guard that flushes the queue when dropped, waiting at most [`FLUSH_TIMEOUT`].
 #[derive(Debug)]
 pub(crate) struct Flush(SyncSender<Message>);
 
-/// Lines that a thread writes to `place`.
-pub(super) fn to(place: impl Write + Send + 'static) -> (Lines, Flush) {
-    let (queue, waiting) = sync_channel(WAITING);
-    let lost = Arc::new(AtomicU64::new(0));
-    let lines = Lines {
+/// Spawns the thread that writes log lines to `output`.
+pub(super) fn to(output: impl Write + Send + 'static) -> (Lines, Flush) {
+    let (queue, receiver) = sync_channel(WAITING);
+    let dropped = Arc::new(AtomicU64::new(0));
+    let writer = Lines {
         queue: queue.clone(),
-        lost: Arc::clone(&lost),
+        lost: Arc::clone(&dropped),
     };
-    let written = thread::Builder::new()
+    let spawned = thread::Builder::new()
         .name("log".to_owned())
-        .spawn(move || write_all(place, &waiting, &lost));
-    // Without a thread there is no log, and an agent is still better than none.
-    drop(written);
-    (lines, Flush(queue))
+        .spawn(move || write_all(output, &receiver, &dropped));
+    // If the thread cannot be spawned, the agent runs without a log instead of failing.
+    drop(spawned);
+    (writer, Flush(queue))
 }
 
-fn write_all(mut place: impl Write, waiting: &Receiver<Message>, lost: &AtomicU64) {
-    let (mut told, mut is_torn) = (0, false);
-    for message in waiting {
+fn write_all(mut output: impl Write, receiver: &Receiver<Message>, dropped: &AtomicU64) {
+    let (mut reported, mut is_torn) = (0, false);
+    for message in receiver {
         let line = match message {
             Message::Line(line) => line,
             Message::Flush(done) => {
-                let _ = place.flush();
+                let _ = output.flush();
                 let _ = done.try_send(());
                 continue;
             }
         };
-        // What came before may have ended in the middle of a line.
-        let begun = if is_torn {
-            place.write_all(b"\n")
+        // A failed write may have left a partial line.
+        let terminated = if is_torn {
+            output.write_all(b"\n")
         } else {
             Ok(())
         };
-        is_torn = begun.and_then(|()| place.write_all(&line)).is_err();
+        is_torn = terminated.and_then(|()| output.write_all(&line)).is_err();
         if is_torn {
-            lost.fetch_add(1, Ordering::Relaxed);
+            dropped.fetch_add(1, Ordering::Relaxed);
             continue;
         }
-        let count = lost.load(Ordering::Relaxed);
-        if count > told {
-            told = count;
+        let count = dropped.load(Ordering::Relaxed);
+        if count > reported {
+            reported = count;
             tracing::warn!(count, "log lines were dropped since the agent started");
         }
     }
 }
 
 impl Write for Lines {
-    /// Takes a whole entry, and makes a line of it that no terminal obeys.
+    /// Queues one complete log entry as a single line, with terminal control characters escaped.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let text = String::from_utf8_lossy(line);
         let entry = text.strip_suffix('\n').unwrap_or(&text);
-        let shown = format!("{}\n", visible(entry, &['\t'])).into_bytes();
-        if self.queue.try_send(Message::Line(shown)).is_err() {
+        let escaped = format!("{}\n", visible(entry, &['\t'])).into_bytes();
+        if self.queue.try_send(Message::Line(escaped)).is_err() {
             self.lost.fetch_add(1, Ordering::Relaxed);
         }
         Ok(line.len())
@@ -108,9 +108,9 @@ impl MakeWriter<'_> for Lines {
 
 impl Drop for Flush {
     fn drop(&mut self) {
-        let (done, written) = sync_channel(1);
+        let (done, flushed) = sync_channel(1);
         if self.0.try_send(Message::Flush(done)).is_ok() {
-            let _ = written.recv_timeout(PATIENCE);
+            let _ = flushed.recv_timeout(PATIENCE);
         }
     }
 }
@@ -121,7 +121,7 @@ mod tests {
 
     use super::*;
 
-    /// A place that takes lines only while it may.
+    /// An in-memory output that can simulate a full disk.
     #[derive(Clone, Default)]
     struct Place {
         text: Arc<Mutex<Vec<u8>>>,
@@ -142,39 +142,39 @@ mod tests {
         }
     }
 
-    fn say(lines: &mut Lines, text: &str) {
-        lines.write_all(text.as_bytes()).unwrap();
+    fn say(writer: &mut Lines, text: &str) {
+        writer.write_all(text.as_bytes()).unwrap();
     }
 
     #[test]
-    fn an_entry_is_a_line_that_no_terminal_obeys() {
-        let place = Place::default();
-        let (mut lines, flush) = to(place.clone());
-        say(&mut lines, "one\u{1b}[2J\nERROR two\u{202e}\n");
+    fn control_characters_are_escaped() {
+        let output = Place::default();
+        let (mut writer, flush) = to(output.clone());
+        say(&mut writer, "one\u{1b}[2J\nERROR two\u{202e}\n");
         drop(flush);
-        let text = String::from_utf8(place.text.lock().unwrap().clone()).unwrap();
+        let text = String::from_utf8(output.text.lock().unwrap().clone()).unwrap();
         assert_eq!(text, "one\\u001b[2J\\nERROR two\\u202e\n");
     }
 
     #[test]
-    fn a_full_disk_loses_lines_and_counts_them() {
-        let place = Place::default();
-        let (mut lines, flush) = to(place.clone());
-        say(&mut lines, "one\n");
+    fn full_disk_drops_and_counts_lines() {
+        let output = Place::default();
+        let (mut writer, flush) = to(output.clone());
+        say(&mut writer, "one\n");
         drop(flush);
-        *place.is_full.lock().unwrap() = true;
-        say(&mut lines, "two\n");
-        say(&mut lines, "three\n");
-        drop(Flush(lines.queue.clone()));
-        assert_eq!(lines.lost.load(Ordering::Relaxed), 2);
-        *place.is_full.lock().unwrap() = false;
-        say(&mut lines, "four\n");
-        drop(Flush(lines.queue.clone()));
-        let text = String::from_utf8(place.text.lock().unwrap().clone()).unwrap();
+        *output.is_full.lock().unwrap() = true;
+        say(&mut writer, "two\n");
+        say(&mut writer, "three\n");
+        drop(Flush(writer.queue.clone()));
+        assert_eq!(writer.lost.load(Ordering::Relaxed), 2);
+        *output.is_full.lock().unwrap() = false;
+        say(&mut writer, "four\n");
+        drop(Flush(writer.queue.clone()));
+        let text = String::from_utf8(output.text.lock().unwrap().clone()).unwrap();
         assert_eq!(text, "one\n\nfour\n");
     }
 
-    /// Whose reader never reads.
+    /// An output whose writes block, like a pipe that is never read.
     struct Stuck(mpsc::Receiver<()>);
 
     impl Write for Stuck {
@@ -189,15 +189,15 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_that_does_not_read_stops_nobody() {
-        let (_reader, never) = mpsc::channel();
-        let (mut lines, flush) = to(Stuck(never));
+    fn blocked_output_does_not_block_logging() {
+        let (_reader, receiver) = mpsc::channel();
+        let (mut writer, flush) = to(Stuck(receiver));
         for _ in 0..2 * WAITING {
-            say(&mut lines, "x\n");
+            say(&mut writer, "x\n");
         }
-        assert!(lines.lost.load(Ordering::Relaxed) >= WAITING as u64 - 2);
-        let begun = std::time::Instant::now();
+        assert!(writer.lost.load(Ordering::Relaxed) >= WAITING as u64 - 2);
+        let start = std::time::Instant::now();
         drop(flush);
-        assert!(begun.elapsed() < 10 * PATIENCE);
+        assert!(start.elapsed() < 10 * PATIENCE);
     }
 }
