@@ -86,7 +86,7 @@ impl Strangers {
             return true;
         }
         if let Some((count, since_last)) = self.unnoted.lock().one_more(now) {
-            tracing::warn!(%remote, count, since_last, "callers who are not known are turned away, and not each is in the audit log");
+            tracing::warn!(%remote, count, since_last, "rejecting unauthenticated callers; some are omitted from the audit log");
         }
         false
     }
@@ -219,7 +219,7 @@ impl AuditFile {
             Ok(()) => self.in_trouble = false,
             Err(error) if !self.in_trouble => {
                 let file = self.path.display();
-                tracing::error!(%error, "{file}: the audit log cannot be written; it is in this log only");
+                tracing::error!(%error, "{file}: failed to write the audit log; records appear only in this log");
                 self.in_trouble = true;
             }
             Err(_) => {}

@@ -49,7 +49,7 @@ fn strangers_wash_out_nothing_but_each_other() {
     let stranger = |last: u8| log.record_stranger([127, 0, 0, last].into(), record("stranger"));
     (0..1_100).for_each(|_| stranger(1));
     let newest = log.newest(usize::MAX);
-    assert_eq!(newest.len(), MAX_REMEMBERED + 10, "ten of one address");
+    assert_eq!(newest.len(), MAX_REMEMBERED + 10, "ten records per address");
     assert_eq!(
         (newest[0].subject.as_str(), newest[10].subject.as_str()),
         ("stranger", "999")

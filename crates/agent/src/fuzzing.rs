@@ -6,7 +6,7 @@
 
 #![expect(
     clippy::expect_used,
-    reason = "that is how a fuzz target tells what it found"
+    reason = "fuzz targets report failures by panicking"
 )]
 
 use std::path::Path;
@@ -48,12 +48,12 @@ pub fn own_configuration(path: &Path) {
     let Ok(store) = LocalConfigStore::open(path.to_owned()) else {
         return;
     };
-    let own = store.newest().expect("it was read");
-    let document = own.document().expect("it is one in form");
+    let own = store.newest().expect("the store was loaded");
+    let document = own.document().expect("the document is well-formed");
     assert_eq!(document.revision(), Revision::OWN);
     let _ = (own.words(), own.report(None));
     let written = serde_json::to_vec(&*own).expect("JSON");
-    let again: LocalConfig = serde_json::from_slice(&written).expect("it reads back");
+    let again: LocalConfig = serde_json::from_slice(&written).expect("the JSON parses");
     assert_eq!(again, *own);
 }
 
@@ -63,8 +63,8 @@ pub fn log_of_reloads(path: &Path) {
     if let Some(last) = log.newest_first().first().cloned() {
         log.add(last);
         let after = ReloadLog::open(path.to_owned()).newest_first();
-        assert_eq!(after, log.newest_first(), "it does not read back");
-        assert!(after.len() <= 100, "{} are kept", after.len());
+        assert_eq!(after, log.newest_first(), "the reopened log differs");
+        assert!(after.len() <= 100, "the log has {} entries", after.len());
     }
 }
 
@@ -76,9 +76,9 @@ pub fn join_tokens(path: &Path) {
     let now = Timestamp::UNIX_EPOCH;
     for token in tokens.list(now) {
         let checked = tokens.check(&token.id, "a secret", None, now);
-        assert!(checked.is_err(), "a digest is not its own secret");
+        assert!(checked.is_err(), "a wrong secret must be rejected");
         if let Ok(true) = tokens.remove(&token.id, now) {
-            let again = Tokens::open(path.to_owned()).expect("what was written");
+            let again = Tokens::open(path.to_owned()).expect("the saved file loads");
             assert_eq!(again.list(now), tokens.list(now));
         }
     }

@@ -120,7 +120,7 @@ impl OtlpLoop {
                 tracing::warn!(
                     rejected = partial.rejected_spans,
                     reason = partial.error_message,
-                    "the collector does not take all spans"
+                    "the collector rejected some spans"
                 );
                 Ok(())
             }

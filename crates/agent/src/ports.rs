@@ -55,8 +55,8 @@ impl Port {
                 }
                 Err(error) => {
                     let why = match error.kind() {
-                        io::ErrorKind::AddrInUse => "is taken".to_owned(),
-                        _ => format!("cannot be had: {error}"),
+                        io::ErrorKind::AddrInUse => "is already in use".to_owned(),
+                        _ => format!("cannot be bound: {error}"),
                     };
                     let words = format!("{} {} {why}", self.key, self.address);
                     self.all.0.lock().insert(self.key, words);
@@ -106,7 +106,7 @@ mod tests {
         while ports.missing().is_none() {
             sleep(Duration::from_millis(5)).await;
         }
-        let words = format!("http.listen {address} is taken");
+        let words = format!("http.listen {address} is already in use");
         assert_eq!(ports.missing(), Some(words));
         drop(other);
         assert_eq!(taken.await.unwrap().local_addr().unwrap(), address);

@@ -85,10 +85,11 @@ impl Shared {
         if rates.allow(caller.clone(), Instant::now()) {
             return Ok(());
         }
-        self.count(caller, "too many calls a second");
+        self.count(caller, "request rate limit exceeded");
         let per_second = self.limits.requests_per_second;
         Err(Status::resource_exhausted(format!(
-            "too many calls: {per_second} a second are allowed to a person; wait a moment (limits.requests_per_second in agent.toml)"
+            "too many requests: the limit is {per_second} per second per user; retry shortly \
+             (limits.requests_per_second in agent.toml)"
         )))
     }
 
@@ -107,7 +108,7 @@ impl Shared {
         let told = refused.one_more(Instant::now());
         drop(refused);
         if let Some((count, since_last)) = told {
-            tracing::warn!(%caller, reason, count, since_last, "calls are refused");
+            tracing::warn!(%caller, reason, count, since_last, "rejecting requests");
         }
     }
 }
@@ -146,7 +147,7 @@ where
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let Some(caller) = request.extensions().get::<Caller>().cloned() else {
-            let unknown = Status::unauthenticated("the caller is not known");
+            let unknown = Status::unauthenticated("the caller is not authenticated");
             return Box::pin(async move { Ok(unknown.into_http()) });
         };
         let caller = caller.identity;
@@ -209,9 +210,9 @@ impl TimedBody {
             return Ok(());
         }
         self.shared
-            .count(&self.caller, "too much that is not answered yet");
+            .count(&self.caller, "in-flight byte limit exceeded");
         Err(Status::resource_exhausted(
-            "too much was sent that is not answered yet: wait for answers",
+            "too much request data in flight; wait for pending responses",
         ))
     }
 }
@@ -231,9 +232,9 @@ impl http_body::Body for TimedBody {
             }
             Poll::Pending if self.deadline.as_mut().poll(context).is_ready() => {
                 self.shared
-                    .count(&self.caller, "a message does not come to its end");
+                    .count(&self.caller, "request body timed out");
                 let within = self.shared.limits.message_deadline;
-                let late = format!("the message did not come to its end within {within:?}");
+                let late = format!("the request was not received completely within {within:?}");
                 Poll::Ready(Some(Err(Status::deadline_exceeded(late))))
             }
             other => other,

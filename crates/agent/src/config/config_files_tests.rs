@@ -45,7 +45,7 @@ fn every_agents_file_of_a_release_is_still_read() {
             count += 1;
         }
     }
-    assert!(count > 0, "no release is kept");
+    assert!(count > 0, "no released configurations found");
 }
 
 #[test]
@@ -69,12 +69,12 @@ fn the_files_for_the_next_release_have_every_key() {
             name => (format!("[{name}]\n"), format!("{name}.")),
         };
         let error = load(&format!("{head}no_such_key = 1")).unwrap_err();
-        let (_, known) = error.split_once("known here: ").expect(&error);
+        let (_, known) = error.split_once("valid keys: ").expect(&error);
         for key in known.lines().next().unwrap_or_default().split(", ") {
             let key = format!("{prefix}{key}");
             assert!(
                 given.contains(&key),
-                "{key} is in none of tests/agent-files"
+                "{key} is missing from tests/agent-files"
             );
         }
     }

@@ -62,7 +62,7 @@ fn an_unknown_key_names_the_nearest_known_one() {
     );
     // One that stands in another section is told its place.
     let error = load(&WHOLE.replace("zone =", "reload_min_interval =")).unwrap_err();
-    assert!(error.contains("belongs to [haproxy]"), "{error}");
+    assert!(error.contains("move it to [haproxy]"), "{error}");
     let error = load(&WHOLE.replace("settle =", "seeds =")).unwrap_err();
     assert!(error.contains("before all sections"), "{error}");
     let error = load(&WHOLE.replace("handover =", "hand_over =")).unwrap_err();
@@ -75,7 +75,7 @@ fn an_unknown_key_names_the_nearest_known_one() {
 #[test]
 fn a_fault_names_the_value() {
     let error = load(&WHOLE.replace("192.0.2.1", "192.0.2.400")).unwrap_err();
-    let words = "address: `192.0.2.400` is no IP address: write one such as 192.0.2.1";
+    let words = "address: `192.0.2.400` is not an IP address; use a value such as 192.0.2.1";
     assert!(error.contains(words), "{error}");
     let error = load(&WHOLE.replace("\"150ms\"", "150")).unwrap_err();
     assert!(
@@ -170,7 +170,7 @@ fn what_cannot_be_published_is_a_fault() {
     for (given, words) in [
         ("ipv6 = \"192.0.2.1\"", "is not an IPv6 address"),
         ("public = \"imsd\"", "neither an address nor \"imds\""),
-        ("private = \"0.0.0.0\"", "no address that others can reach"),
+        ("private = \"0.0.0.0\"", "not a routable address"),
     ] {
         let section = format!("[addresses]\n{given}\n[haproxy]");
         let error = load(&WHOLE.replace("[haproxy]", &section)).unwrap_err();
@@ -230,7 +230,7 @@ fn an_audit_log_and_an_issuer_have_their_defaults_and_bounds() {
     assert_eq!(usual.issuer.own(), None);
     assert_eq!(usual.issuer_address(), own.issuer_address());
     for (part, words) in [
-        ("[audit]\nkeep = 3", "audit.file: it is required"),
+        ("[audit]\nkeep = 3", "audit.file: required"),
         ("[audit]\nfile = \"here\"", "here is not an absolute path"),
         ("[audit]\nfile = \"/a\"\nmax_bytes = 9", "9 is too small"),
         ("[audit]\nfile = \"/a\"\nkeep = 101", "101 is too many"),
@@ -282,16 +282,16 @@ fn callers_of_lb_agent_are_known_or_on_this_machine() {
     for (part, words) in [
         (public, "0.0.0.0:6666 is not loopback"),
         (&format!("{public}{token}"), "set lb_agent.tls = true"),
-        ("", "lb_agent.certificate: it is required"),
+        ("", "lb_agent.certificate: required"),
         ("scope = \"world\"", "lb_agent.scope"),
         ("listen = \"127.0.0.1:0\"", "port 0 is not allowed"),
         (
             &format!("certificate = \"/a\"\n{token}"),
-            "leave it out where",
+            "applies only to loopback callers without a token",
         ),
         (
             &format!("users = [\"deploy\"]\n{token}"),
-            "lb_agent.users: they change things without a token",
+            "lb_agent.users: applies only to callers without a token",
         ),
         ("only_prefx = \"i-\"", "did you mean `only_prefix`"),
     ] {

@@ -39,7 +39,7 @@ impl DockerConfig {
         let Some(endpoint) = &self.endpoint else {
             return match given.is_empty() {
                 true => Ok(None),
-                false => Err(format!("{given}: docker.endpoint is needed with it")),
+                false => Err(format!("{given}: requires docker.endpoint")),
             };
         };
         let engine = match endpoint.split_once("://") {
@@ -55,7 +55,7 @@ impl DockerConfig {
                 let files = (&self.ca, &self.certificate, &self.key);
                 let (Some(authority), Some(certificate), Some(key)) = files else {
                     let missing = keys(false);
-                    return Err(format!("{missing}: required for an endpoint of https"));
+                    return Err(format!("{missing}: required for an https endpoint"));
                 };
                 return Ok(Some(DockerEngine::Tls {
                     address: address.to_owned(),
@@ -68,10 +68,10 @@ impl DockerConfig {
         };
         match engine {
             None => Err(format!(
-                "docker.endpoint: {endpoint:?} is not an engine: write unix:///var/run/docker.sock, \
+                "docker.endpoint: invalid endpoint {endpoint:?}; use unix:///var/run/docker.sock, \
                  https://HOST:PORT with ca, certificate and key, or tcp://127.0.0.1:PORT"
             )),
-            Some(_) if !given.is_empty() => Err(format!("{given}: for an endpoint of https only")),
+            Some(_) if !given.is_empty() => Err(format!("{given}: applies only to an https endpoint")),
             engine => Ok(engine),
         }
     }
@@ -105,6 +105,6 @@ mod tests {
         assert!(fault("tcp://192.0.2.1:2375", false).contains("docker.endpoint"));
         assert!(fault("/var/run/docker.sock", false).contains("unix:///"));
         assert!(fault("https://docker.test:2376", false).contains("docker.key"));
-        assert!(fault("unix:///x", true).contains("https only"));
+        assert!(fault("unix:///x", true).contains("only to an https endpoint"));
     }
 }

@@ -27,13 +27,13 @@ pub(super) fn fault(path: &Path, given: &Figment, error: &figment::Error) -> Str
                 strsim::jaro_winkler(found, a).total_cmp(&strsim::jaro_winkler(found, b))
             });
             let hint = match section_of(found) {
-                Some(section) => format!("it belongs to {section}; "),
+                Some(section) => format!("move it to {section}; "),
                 None => nearest
                     .map(|nearest| format!("did you mean `{nearest}`? "))
                     .unwrap_or_default(),
             };
             return format!(
-                "{source}: {key}: unknown key `{found}`; {hint}known here: {}",
+                "{source}: {key}: unknown key `{found}`; {hint}valid keys: {}",
                 known.join(", ")
             );
         }
@@ -51,7 +51,7 @@ pub(super) fn fault(path: &Path, given: &Figment, error: &figment::Error) -> Str
             match value.and_then(|value| written(&value)) {
                 Some(value) if words.contains("IP address") => {
                     format!(
-                        "`{value}` is no IP address: write one such as 192.0.2.1 or 2001:db8::1"
+                        "`{value}` is not an IP address; use a value such as 192.0.2.1 or 2001:db8::1"
                     )
                 }
                 Some(value) if !words.contains(&value) => format!("{words}: found `{value}`"),
@@ -72,7 +72,7 @@ fn likely_cause(text: &str) -> Option<String> {
     text.lines().zip(1..).find_map(|(line, number)| {
         let unquoted = line.split(['"', '\'', '#']).next().unwrap_or_default();
         let cause = if line.contains('\r') {
-            "ends with a carriage return alone: save the file with LF or CRLF line endings"
+            "ends with a bare carriage return: save the file with LF or CRLF line endings"
         } else if line.trim_start().starts_with("```") {
             "is a Markdown code fence: remove it"
         } else if unquoted.contains(|c: char| c.is_whitespace() && !c.is_ascii()) {
@@ -94,7 +94,7 @@ fn section_of(found: &str) -> Option<String> {
         return None;
     };
     if sections.contains(&found) {
-        return Some("the beginning of the file, before all sections".to_owned());
+        return Some("the top of the file, before all sections".to_owned());
     }
     let takes = |section: &str, key: &str| {
         let error = refused(format!("{section} = {{ {key:?} = 1 }}"));

@@ -115,19 +115,20 @@ impl HaproxyConfig {
             if is_given && self.process != mode {
                 let mode = format!("{mode:?}").to_lowercase();
                 faults.push(format!(
-                    "haproxy.{key}: it is for process = \"{mode}\" only"
+                    "haproxy.{key}: applies only to process = \"{mode}\""
                 ));
             }
         }
         if self.process != ProcessName::Own && self.config_file.is_none() {
             faults.push(
-                "haproxy.config_file: it is required: where the service reads its configuration, such as \"/etc/haproxy/haproxy.cfg\""
+                "haproxy.config_file: required; set it to the file that the service reads, such as \
+                 \"/etc/haproxy/haproxy.cfg\""
                     .into(),
             );
         }
         if self.process == ProcessName::Command && self.reload_command.is_none() {
             faults.push(
-                "haproxy.reload_command: it is required: a list of the program and its arguments"
+                "haproxy.reload_command: required; set it to a list of the program and its arguments"
                     .into(),
             );
         }

@@ -34,17 +34,20 @@ impl HttpConfig {
     pub(super) fn check(&self, faults: &mut Vec<String>) {
         let listen = self.listen;
         if listen.port() == 0 {
-            faults.push("http.listen: port 0 is not allowed: 1 to 65535 are".into());
+            faults.push("http.listen: port 0 is not allowed; use a port from 1 to 65535".into());
         }
         let is_clear = !listen.ip().is_loopback() && !self.tls;
         if is_clear && self.tokens.is_empty() {
             faults.push(format!(
-                "http.listen: {listen} is not loopback, and whoever reaches it could read the fleet's figures: set http.tls = true, so that callers show a certificate of the fleet, name http.tokens, or listen on 127.0.0.1"
+                "http.listen: {listen} is not loopback, so anyone who can reach it could read the \
+                 fleet's metrics; set http.tls = true to require a fleet certificate, set \
+                 http.tokens, or listen on 127.0.0.1"
             ));
         }
         if is_clear && self.dashboard {
             faults.push(format!(
-                "http.dashboard: at {listen} whoever listens in could do what people do on its pages: set http.tls = true, or listen on 127.0.0.1"
+                "http.dashboard: without TLS, an eavesdropper on {listen} could hijack dashboard \
+                 sessions; set http.tls = true, or listen on 127.0.0.1"
             ));
         }
     }

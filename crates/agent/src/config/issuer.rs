@@ -45,19 +45,19 @@ impl IssuerConfig {
     pub(super) fn check(&self, of_agent: u16, faults: &mut Vec<String>) {
         if self.port == 0 || self.port == of_agent {
             faults.push(format!(
-                "issuer.port: {} is not allowed: 1 to 65535 are, and not the agent's own",
+                "issuer.port: {} is not allowed; use a port from 1 to 65535 other than the agent's port",
                 self.port
             ));
         }
         if !(1..=MAX_VALID_DAYS).contains(&self.valid_days) {
             faults.push(format!(
-                "issuer.valid_days: {} is not allowed: 1 to {MAX_VALID_DAYS} are",
+                "issuer.valid_days: {} is not allowed; use 1 to {MAX_VALID_DAYS}",
                 self.valid_days
             ));
         }
         if self.certificate.is_some() != self.key.is_some() {
             let words =
-                "issuer: name both certificate and key, or none: the fleet's issuer is used then";
+                "issuer: set both certificate and key, or neither to use the fleet's intermediate CA";
             faults.push(words.to_owned());
         }
     }

@@ -91,7 +91,8 @@ impl LimitsConfig {
         let streams = self.requests().streams_per_connection;
         if streams < MIN_STREAMS {
             faults.push(format!(
-                "limits.streams_per_connection: {streams} is too few for two agents: {MIN_STREAMS} or more"
+                "limits.streams_per_connection: {streams} is too few for traffic between agents; \
+                 use {MIN_STREAMS} or more"
             ));
         }
     }

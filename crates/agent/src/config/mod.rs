@@ -170,7 +170,7 @@ impl Config {
         let missing = match path.metadata() {
             Ok(found) if found.is_file() => None,
             Err(error) if error.kind() != io::ErrorKind::NotFound => Some(error.to_string()),
-            _ => Some("there is no such file; see `hafleet agent --help`".to_owned()),
+            _ => Some("no such file; see `hafleet agent --help`".to_owned()),
         };
         if let Some(why) = missing {
             return Err(ConfigError(vec![format!("{}: {why}", path.display())]));
@@ -277,7 +277,7 @@ impl Config {
     fn check(&mut self) -> Vec<String> {
         let mut faults = Vec::new();
         if self.port == 0 {
-            faults.push("port: 0 is not allowed: 1 to 65535 are".into());
+            faults.push("port: 0 is not allowed; use a port from 1 to 65535".into());
         }
         let mut told = [
             ("address", self.address),
@@ -286,13 +286,13 @@ impl Config {
         .into_iter();
         if let Some((key, address)) = told.find(|(_, address)| address.is_unspecified()) {
             faults.push(format!(
-                "{key}: {address} is no address that others can reach"
+                "{key}: {address} is not a routable address"
             ));
         }
         let interval = self.gossip_interval;
         if interval < MIN_GOSSIP_INTERVAL || interval > MAX_GOSSIP_INTERVAL {
             faults.push(format!(
-                "gossip_interval: {interval} is not allowed: {MIN_GOSSIP_INTERVAL} to {MAX_GOSSIP_INTERVAL} are"
+                "gossip_interval: {interval} is not allowed; use {MIN_GOSSIP_INTERVAL} to {MAX_GOSSIP_INTERVAL}"
             ));
         }
         self.haproxy.check(&mut faults);
@@ -353,7 +353,7 @@ fn with_ports<'de, D: Deserializer<'de>, const DEFAULT: u16>(
     let places = places.map(|place| {
         with_port(&place, DEFAULT).ok_or_else(|| {
             D::Error::custom(format_args!(
-                "{place:?} is not an address: write HOST or HOST:PORT"
+                "{place:?} is not an address; use HOST or HOST:PORT"
             ))
         })
     });

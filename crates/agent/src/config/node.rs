@@ -68,7 +68,7 @@ impl AddressesConfig {
             };
             if address.is_unspecified() {
                 faults.push(format!(
-                    "addresses.{key}: {address} is no address that others can reach"
+                    "addresses.{key}: {address} is not a routable address"
                 ));
             } else if key == "ipv6" && address.is_ipv4() {
                 faults.push(format!("addresses.ipv6: {address} is not an IPv6 address"));

@@ -68,7 +68,7 @@ impl AuditConfig {
     pub(super) fn check(&self, faults: &mut Vec<String>) {
         match &self.file {
             None if self.max_bytes.is_some() || self.keep.is_some() => {
-                faults.push("audit.file: it is required where max_bytes or keep is given".into());
+                faults.push("audit.file: required if max_bytes or keep is set".into());
             }
             Some(file) if !file.is_absolute() => {
                 let file = file.display();
@@ -78,12 +78,12 @@ impl AuditConfig {
         }
         if let Some(max_bytes) = self.max_bytes.filter(|bytes| *bytes < MIN_BYTES) {
             faults.push(format!(
-                "audit.max_bytes: {max_bytes} is too small: {MIN_BYTES} or more are allowed"
+                "audit.max_bytes: {max_bytes} is too small; use {MIN_BYTES} or more"
             ));
         }
         if let Some(keep) = self.keep.filter(|keep| *keep > MAX_KEEP) {
             faults.push(format!(
-                "audit.keep: {keep} is too many: 0 to {MAX_KEEP} are allowed"
+                "audit.keep: {keep} is too many; use 0 to {MAX_KEEP}"
             ));
         }
     }
@@ -133,17 +133,17 @@ impl StatsdConfig {
     pub(super) fn check(&self, faults: &mut Vec<String>) {
         if self.receivers.is_empty() {
             faults.push(
-                "statsd.receivers: it is empty: name a receiver, such as \"127.0.0.1:8125\"".into(),
+                "statsd.receivers: must not be empty; add a receiver such as \"127.0.0.1:8125\"".into(),
             );
         }
         let interval = self.interval;
         if interval < TimeSpan::from_secs(1) || interval > TimeSpan::from_secs(60) {
             faults.push(format!(
-                "statsd.interval: {interval} is not allowed: 1s to 60s are"
+                "statsd.interval: {interval} is not allowed; use 1s to 60s"
             ));
         }
         if self.format == StatsdFormat::Statsd && !self.tags.is_empty() {
-            faults.push("statsd.tags: plain StatsD has none: set statsd.format = \"dogstatsd\", or leave them out".into());
+            faults.push("statsd.tags: plain StatsD does not support tags; set statsd.format = \"dogstatsd\", or remove them".into());
         }
     }
 }
@@ -166,12 +166,12 @@ impl TracesConfig {
         });
         if !is_url {
             faults.push(format!(
-                "traces.otlp: {:?} is no address of a collector: write http://HOST:4317",
+                "traces.otlp: {:?} is not a collector URL; use http://HOST:4317",
                 self.otlp
             ));
         }
         if self.ca.is_some() && !self.otlp.starts_with("https:") {
-            faults.push("traces.ca: it is for https:// addresses only".into());
+            faults.push("traces.ca: applies only to https:// URLs".into());
         }
     }
 }
