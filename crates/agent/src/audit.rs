@@ -1,7 +1,7 @@
-//! The audit log: what was denied and what was changed, kept in memory for who asks, told to the log, and written to a file
-//! if the agent's file names one.
+//! The audit log of changes and denied requests. Records are kept in memory for queries, written to the agent's log,
+//! and appended to a file if one is configured.
 //!
-//! A record that cannot be written is no reason to refuse what it is about: the trouble is an error in the log, once.
+//! A failure to write a record does not fail the request. The failure is logged once.
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;
@@ -26,21 +26,20 @@ use parking_lot::Mutex;
 
 use crate::config::AuditConfig;
 
-/// How many records are remembered of callers who are known.
+/// The number of records of authenticated callers that are kept in memory.
 const MAX_REMEMBERED: usize = 1_000;
-/// How many of others, who were turned away. They take no place of the former.
+/// The number of records of unauthenticated callers. They have a separate buffer, so they cannot evict other records.
 const MAX_STRANGERS: usize = 200;
-/// How many of those are noted in a minute, of one address and of all.
+/// The rate limits for recording unauthenticated callers: per address, and in total.
 const STRANGERS_PER_MINUTE: [NonZeroU32; 2] = [
     const { NonZeroU32::new(10).unwrap() },
     const { NonZeroU32::new(30).unwrap() },
 ];
-/// The target under which records are in the agent's log, for its filter.
+/// The tracing target of audit records, for use in log filters.
 const TARGET: &str = "hafleet::audit";
-/// The mode of the file.
 const MODE: u32 = 0o640;
 
-/// The newest records of each kind, with numbers that say in which order they came.
+/// The most recent records, with sequence numbers that order them across both buffers.
 #[derive(Default)]
 struct Remembered {
     count: u64,
@@ -49,9 +48,9 @@ struct Remembered {
 }
 
 impl Remembered {
-    fn keep(&mut self, record: v1::AuditRecord, is_stranger: bool) {
+    fn keep(&mut self, record: v1::AuditRecord, is_unauthenticated: bool) {
         self.count += 1;
-        let (records, max) = match is_stranger {
+        let (records, max) = match is_unauthenticated {
             true => (&mut self.strangers, MAX_STRANGERS),
             false => (&mut self.known, MAX_REMEMBERED),
         };
@@ -62,7 +61,7 @@ impl Remembered {
     }
 }
 
-/// Which of those who are turned away are noted.
+/// The rate limiter for records of unauthenticated callers.
 struct Strangers {
     each: Rates<Source>,
     all: Rates<()>,
@@ -71,15 +70,15 @@ struct Strangers {
 
 impl Strangers {
     fn new() -> Self {
-        let [each, all] = STRANGERS_PER_MINUTE;
+        let [per_address, total] = STRANGERS_PER_MINUTE;
         Self {
-            each: Rates::per_minute(each),
-            all: Rates::per_minute(all),
+            each: Rates::per_minute(per_address),
+            all: Rates::per_minute(total),
             unnoted: Mutex::default(),
         }
     }
 
-    /// Whether one more from `remote` is noted. If not, a line in the log tells now and then how many were not.
+    /// Returns whether to record another request from `remote`. Periodically logs the number of suppressed records.
     fn is_worth_noting(&self, remote: IpAddr) -> bool {
         let now = Instant::now();
         if self.each.allow(remote.into(), now) && self.all.allow((), now) {
@@ -92,7 +91,7 @@ impl Strangers {
     }
 }
 
-/// This node's audit log. Clones are the same one.
+/// A shared handle to this node's audit log.
 #[derive(Clone)]
 pub(crate) struct AuditLog {
     node: NodeId,
@@ -103,10 +102,10 @@ pub(crate) struct AuditLog {
 }
 
 impl AuditLog {
-    /// The log of `node`, which is written to a file if one is named.
+    /// Creates the audit log of `node`, and opens its file if one is configured.
     ///
     /// # Errors
-    /// When that file cannot be written.
+    /// Fails if the file cannot be opened for writing.
     pub(crate) fn open(node: NodeId, config: &AuditConfig) -> io::Result<Self> {
         let file = config.file.as_ref();
         let file = file.map(|path| AuditFile::open(path, config)).transpose()?;
@@ -119,22 +118,22 @@ impl AuditLog {
         })
     }
 
-    /// How many calls were denied since the start.
+    /// Returns the number of requests denied since startup.
     pub(crate) fn denied(&self) -> u64 {
         self.denied.load(Ordering::Relaxed)
     }
 
-    /// The newest `limit` records, newest first.
+    /// Returns up to `limit` records, newest first.
     pub(crate) fn newest(&self, limit: usize) -> Vec<v1::AuditRecord> {
-        let remembered = self.remembered.lock();
-        let mut newest: Vec<_> = remembered.known.iter().collect();
-        newest.extend(&remembered.strangers);
+        let recent = self.remembered.lock();
+        let mut newest: Vec<_> = recent.known.iter().collect();
+        newest.extend(&recent.strangers);
         newest.sort_unstable_by_key(|(number, _)| Reverse(*number));
         let newest = newest.into_iter().take(limit);
         newest.map(|(_, record)| record.clone()).collect()
     }
 
-    fn note(&self, record: v1::AuditRecord, is_stranger: bool) {
+    fn note(&self, record: v1::AuditRecord, is_unauthenticated: bool) {
         let record = v1::AuditRecord {
             node_id: self.node.to_string(),
             ..record
@@ -143,7 +142,7 @@ impl AuditLog {
         if let Some(file) = &self.file {
             file.lock().write(&record);
         }
-        self.remembered.lock().keep(record, is_stranger);
+        self.remembered.lock().keep(record, is_unauthenticated);
     }
 }
 
@@ -190,8 +189,8 @@ fn tell(record: &v1::AuditRecord) {
     }
 }
 
-/// A file of records that does not grow without end. A file that somebody has moved away or removed is begun anew, so
-/// that logrotate needs no signal.
+/// An audit file with size-based rotation. It is recreated if it has been moved or removed, so logrotate does not need
+/// to send a signal.
 struct AuditFile {
     path: PathBuf,
     max_bytes: u64,
@@ -227,21 +226,21 @@ impl AuditFile {
     }
 
     fn append(&mut self, line: &str) -> io::Result<()> {
-        let held = self.open.metadata()?;
-        let is_there = std::fs::metadata(&self.path)
-            .is_ok_and(|named| (named.dev(), named.ino()) == (held.dev(), held.ino()));
-        if !is_there {
+        let opened = self.open.metadata()?;
+        let is_same_file = std::fs::metadata(&self.path)
+            .is_ok_and(|on_disk| (on_disk.dev(), on_disk.ino()) == (opened.dev(), opened.ino()));
+        if !is_same_file {
             self.open = file::append(&self.path, MODE)?;
-        } else if held.len() > 0 && held.len() + line.len() as u64 > self.max_bytes {
+        } else if opened.len() > 0 && opened.len() + line.len() as u64 > self.max_bytes {
             self.put_aside()?;
         }
-        // In one call, so that a line is whole.
+        // A single write keeps the line intact.
         self.open.write_all(line.as_bytes())
     }
 
     fn put_aside(&mut self) -> io::Result<()> {
         for number in (1..self.keep).rev() {
-            // Not all of them are there yet.
+            // Some of the rotated files may not exist yet.
             let _ = file::rename(&self.aside(number), &self.aside(number + 1));
         }
         if self.keep == 0 {

@@ -1,4 +1,4 @@
-//! What is remembered, and files that are put aside, moved away and removed.
+//! Tests of the in-memory buffers and of file rotation.
 
 use super::*;
 
@@ -29,7 +29,7 @@ fn subjects(path: &Path) -> Vec<String> {
 }
 
 #[test]
-fn so_many_are_remembered_newest_first() {
+fn keeps_bounded_records_newest_first() {
     let log = AuditLog::open(NodeId::new("lb1").unwrap(), &AuditConfig::default()).unwrap();
     for number in 0..MAX_REMEMBERED + 5 {
         log.record(record(&number.to_string()));
@@ -41,21 +41,21 @@ fn so_many_are_remembered_newest_first() {
 }
 
 #[test]
-fn strangers_wash_out_nothing_but_each_other() {
+fn unauthenticated_callers_do_not_evict_other_records() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("audit.jsonl");
     let log = log(&file, 1 << 20, 0);
     (0..MAX_REMEMBERED).for_each(|number| log.record(record(&number.to_string())));
-    let stranger = |last: u8| log.record_stranger([127, 0, 0, last].into(), record("stranger"));
-    (0..1_100).for_each(|_| stranger(1));
+    let record_unauthenticated = |last: u8| log.record_stranger([127, 0, 0, last].into(), record("stranger"));
+    (0..1_100).for_each(|_| record_unauthenticated(1));
     let newest = log.newest(usize::MAX);
     assert_eq!(newest.len(), MAX_REMEMBERED + 10, "ten records per address");
     assert_eq!(
         (newest[0].subject.as_str(), newest[10].subject.as_str()),
         ("stranger", "999")
     );
-    // Nor do those who come from everywhere.
-    (0..10).for_each(|_| (2..=250).for_each(stranger));
+    // Requests from many addresses do not evict them either.
+    (0..10).for_each(|_| (2..=250).for_each(record_unauthenticated));
     let newest = log.newest(usize::MAX);
     assert_eq!(newest.len(), MAX_REMEMBERED + 30);
     assert_eq!(newest.last().unwrap().subject, "0");
@@ -64,10 +64,10 @@ fn strangers_wash_out_nothing_but_each_other() {
 }
 
 #[test]
-fn a_file_at_its_size_is_put_aside_and_the_oldest_goes() {
+fn full_file_is_rotated_and_oldest_is_deleted() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("audit.jsonl");
-    // Two of these do not fit.
+    // The size limit fits only one record.
     let log = log(&file, 200, 2);
     for subject in ["a", "b", "c", "d"] {
         log.record(record(subject));
@@ -79,7 +79,7 @@ fn a_file_at_its_size_is_put_aside_and_the_oldest_goes() {
 }
 
 #[test]
-fn a_file_that_was_moved_away_is_begun_anew_and_an_old_one_goes_on() {
+fn moved_file_is_recreated_and_existing_file_is_appended() {
     let directory = tempfile::tempdir().unwrap();
     let (file, moved) = (
         directory.path().join("audit.jsonl"),
@@ -98,7 +98,7 @@ fn a_file_that_was_moved_away_is_begun_anew_and_an_old_one_goes_on() {
 }
 
 #[test]
-fn a_file_in_no_directory_is_refused_at_once() {
+fn open_fails_if_directory_is_missing() {
     let config = AuditConfig {
         file: Some("/nowhere/at/all/audit.jsonl".into()),
         ..AuditConfig::default()

@@ -1,8 +1,8 @@
-//! What `make fuzz` gives random input to: this crate's readers of what others wrote, and what must hold of all they read.
+//! Entry points for `make fuzz`. Each runs a parser on untrusted input and checks the invariants of the result.
 //!
 //! # Panics
 //!
-//! Every function here does where that does not hold.
+//! Every function panics if an invariant is violated.
 
 #![expect(
     clippy::expect_used,
@@ -20,7 +20,7 @@ use jiff::Timestamp;
 use crate::config::Config;
 use crate::trust::tokens::Tokens;
 
-/// `agent.toml` is read, or refused with its name and what is wrong.
+/// Checks that `agent.toml` either loads or fails with an error that names its source.
 pub fn agent_file(path: &Path) {
     match Config::load(path) {
         Ok(config) => {
@@ -32,43 +32,43 @@ pub fn agent_file(path: &Path) {
             }
         }
         Err(error) => {
-            let words = error.to_string();
-            let first = words.lines().next().unwrap_or_default();
-            let place = path.display().to_string();
+            let message = error.to_string();
+            let first = message.lines().next().unwrap_or_default();
+            let source = path.display().to_string();
             assert!(
-                first.starts_with(&place) || first.starts_with("environment"),
-                "{words}"
+                first.starts_with(&source) || first.starts_with("environment"),
+                "{message}"
             );
         }
     }
 }
 
-/// What a node's own configuration says reads the same after it was written again.
+/// Checks that a local configuration survives a serialization round trip.
 pub fn own_configuration(path: &Path) {
     let Ok(store) = LocalConfigStore::open(path.to_owned()) else {
         return;
     };
-    let own = store.newest().expect("the store was loaded");
-    let document = own.document().expect("the document is well-formed");
+    let config = store.newest().expect("the store was loaded");
+    let document = config.document().expect("the document is well-formed");
     assert_eq!(document.revision(), Revision::OWN);
-    let _ = (own.words(), own.report(None));
-    let written = serde_json::to_vec(&*own).expect("JSON");
-    let again: LocalConfig = serde_json::from_slice(&written).expect("the JSON parses");
-    assert_eq!(again, *own);
+    let _ = (config.words(), config.report(None));
+    let json = serde_json::to_vec(&*config).expect("JSON");
+    let reparsed: LocalConfig = serde_json::from_slice(&json).expect("the JSON parses");
+    assert_eq!(reparsed, *config);
 }
 
-/// The log of reloads takes one more, and keeps no more than a hundred.
+/// Checks that the reload log persists a new entry and keeps at most 100 entries.
 pub fn log_of_reloads(path: &Path) {
     let log = ReloadLog::open(path.to_owned());
     if let Some(last) = log.newest_first().first().cloned() {
         log.add(last);
-        let after = ReloadLog::open(path.to_owned()).newest_first();
-        assert_eq!(after, log.newest_first(), "the reopened log differs");
-        assert!(after.len() <= 100, "the log has {} entries", after.len());
+        let reopened = ReloadLog::open(path.to_owned()).newest_first();
+        assert_eq!(reopened, log.newest_first(), "the reopened log differs");
+        assert!(reopened.len() <= 100, "the log has {} entries", reopened.len());
     }
 }
 
-/// No join token is good without its secret, and one that was removed stays away.
+/// Checks that a join token is rejected without its secret, and that its removal is persisted.
 pub fn join_tokens(path: &Path) {
     let Ok(tokens) = Tokens::open(path.to_owned()) else {
         return;
@@ -78,17 +78,17 @@ pub fn join_tokens(path: &Path) {
         let checked = tokens.check(&token.id, "a secret", None, now);
         assert!(checked.is_err(), "a wrong secret must be rejected");
         if let Ok(true) = tokens.remove(&token.id, now) {
-            let again = Tokens::open(path.to_owned()).expect("the saved file loads");
-            assert_eq!(again.list(now), tokens.list(now));
+            let reopened = Tokens::open(path.to_owned()).expect("the saved file loads");
+            assert_eq!(reopened.list(now), tokens.list(now));
         }
     }
 }
 
-/// What a node says that its Docker engine has is the same after it was sent once more.
+/// Checks that a node's report of its Docker containers survives a protobuf round trip.
 pub fn engine_of_a_node(request: v1::PublishFoundRequest) {
-    let Some(Ok(Ok(answer))) = request.said.map(|said| answer_of(said, "lb2")) else {
+    let Some(Ok(Ok(report))) = request.said.map(|message| answer_of(message, "lb2")) else {
         return;
     };
-    let again = answer_of(said_of(Ok(answer.clone())), "lb2");
-    assert_eq!(again, Ok(Ok(answer)));
+    let decoded = answer_of(said_of(Ok(report.clone())), "lb2");
+    assert_eq!(decoded, Ok(Ok(report)));
 }

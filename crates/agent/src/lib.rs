@@ -1,8 +1,11 @@
-//! The daemon. It wires together `hafleet-state`, `hafleet-dataplane`, `hafleet-changes` and `hafleet-controllers`.
+//! The hafleet agent: the daemon that runs beside each HAProxy.
+//!
+//! [`run()`] starts an agent from a [`Config`]. It wires together `hafleet-state`, `hafleet-dataplane`,
+//! `hafleet-changes` and `hafleet-controllers`, and serves the API.
 //!
 //! - [`daemon`]: startup and shutdown. [`config`]: `agent.toml`.
 //! - [`api`]: the RPC table, queries and gateways. [`request_limits`] and [`audit`] apply to every call.
-//! - [`health`]: the problems and the status of the fleet. [`host`]: the facts and conditions of this machine.
+//! - [`health`]: the problems and the status of the fleet. [`host`]: the properties and conditions of this machine.
 //! - [`http`] and [`otlp`]: metrics, the dashboard and traces.
 //! - [`trust`]: the identities of nodes and users, and their revocation.
 #![cfg_attr(

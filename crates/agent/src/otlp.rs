@@ -1,4 +1,4 @@
-//! Sends traces to a collector of OpenTelemetry, by OTLP over gRPC.
+//! Exports traces to an OpenTelemetry collector, using OTLP over gRPC.
 
 use std::collections::VecDeque;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -21,14 +21,14 @@ use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
 
 use crate::config::TracesConfig;
 
-/// How long the collector may take.
+/// The timeout for connecting to the collector, and for each export.
 const DEADLINE: Duration = Duration::from_secs(5);
-/// What a collector that is away does not get in the end.
+/// The number of traces buffered while the collector is unavailable. The oldest are dropped first.
 const MOST_UNSENT: usize = 1_000;
-/// What was not sent is tried again after these pauses.
+/// The loop is driven by new traces, and retries failed exports with backoff.
 pub(crate) const PACE: Pace = Pace::every_ms(3_600_000).backoff_ms(2_000, 60_000);
 
-/// Sends what the agent did.
+/// The control loop that exports this agent's traces.
 pub(crate) struct OtlpLoop {
     config: TracesConfig,
     resource: Resource,
@@ -42,7 +42,7 @@ impl OtlpLoop {
         config: TracesConfig,
         (fleet, node): (&FleetName, &NodeId),
         cluster: Cluster,
-        parts: mpsc::Receiver<Traced>,
+        receiver: mpsc::Receiver<Traced>,
     ) -> Self {
         Self {
             config,
@@ -57,7 +57,7 @@ impl OtlpLoop {
                 ..Resource::default()
             },
             cluster,
-            parts,
+            parts: receiver,
             unsent: VecDeque::new(),
         }
     }
@@ -71,8 +71,8 @@ impl OtlpLoop {
 
     fn channel(&self) -> Result<Channel, String> {
         let url = &self.config.otlp;
-        let words = |error: tonic::transport::Error| with_causes(&error);
-        let mut endpoint = Endpoint::from_shared(url.clone()).map_err(words)?;
+        let describe = |error: tonic::transport::Error| with_causes(&error);
+        let mut endpoint = Endpoint::from_shared(url.clone()).map_err(describe)?;
         if url.starts_with("https:") {
             let tls = match &self.config.ca {
                 Some(file) => {
@@ -82,14 +82,16 @@ impl OtlpLoop {
                 }
                 None => ClientTlsConfig::new().with_native_roots(),
             };
-            endpoint = endpoint.tls_config(tls).map_err(words)?;
+            endpoint = endpoint.tls_config(tls).map_err(describe)?;
         }
         let endpoint = endpoint.connect_timeout(DEADLINE).timeout(DEADLINE);
         Ok(endpoint.connect_lazy())
     }
 
+    /// Exports all buffered traces in one request.
+    ///
     /// # Errors
-    /// Why the collector does not have them, and whether it may take them later.
+    /// The error indicates whether the export can be retried.
     async fn send(&self) -> Result<(), Unsent> {
         let spans = self.unsent.iter().flat_map(spans).collect();
         let request = ExportTraceServiceRequest {
@@ -109,10 +111,10 @@ impl OtlpLoop {
         let channel = self.channel().map_err(Unsent::Later)?;
         let sent = TraceServiceClient::new(channel).export(request).await;
         let sent = sent.map_err(|status| {
-            let words = format!("{}: {}", self.config.otlp, with_causes(&status));
+            let message = format!("{}: {}", self.config.otlp, with_causes(&status));
             match is_lasting(&status) {
-                true => Unsent::Never(words),
-                false => Unsent::Later(words),
+                true => Unsent::Never(message),
+                false => Unsent::Later(message),
             }
         })?;
         match sent.into_inner().partial_success {
@@ -146,33 +148,32 @@ impl Reconcile for OtlpLoop {
         if self.unsent.is_empty() {
             return Outcome::Done;
         }
-        let sent = self.send().await;
-        if !matches!(sent, Err(Unsent::Later(_))) {
+        let result = self.send().await;
+        if !matches!(result, Err(Unsent::Later(_))) {
             self.unsent.clear();
         }
-        let error = sent.err().map(|unsent| match unsent {
-            Unsent::Later(words) | Unsent::Never(words) => words,
+        let error = result.err().map(|error| match error {
+            Unsent::Later(message) | Unsent::Never(message) => message,
         });
-        let told = error.clone();
-        self.cluster.report(|report| report.unsent_traces = told);
+        let reported = error.clone();
+        self.cluster.report(|report| report.unsent_traces = reported);
         error.map_or(Outcome::Done, Outcome::Failed)
     }
 }
 
-/// Why the collector does not have what was sent.
 enum Unsent {
-    /// It may take it when it is asked again.
+    /// The same batch may succeed later.
     Later(String),
-    /// It refuses it, and would hold up all that follows.
+    /// The collector rejects the batch. It is dropped so that it does not block later traces.
     Never(String),
 }
 
-/// Whether the same batch is refused for good (OTLP Specification, "Failures"). What was in the way of the connection passes, and
-/// credentials may be mended meanwhile.
-fn is_lasting(refusal: &tonic::Status) -> bool {
+/// Returns whether retrying the same batch is pointless (OTLP specification, "Failures"). Transport and authentication
+/// errors are retried, because they may be fixed in the meantime.
+fn is_lasting(status: &tonic::Status) -> bool {
     use tonic::Code;
-    match refusal.code() {
-        Code::Unknown | Code::Internal => std::error::Error::source(refusal).is_none(),
+    match status.code() {
+        Code::Unknown | Code::Internal => std::error::Error::source(status).is_none(),
         Code::InvalidArgument
         | Code::NotFound
         | Code::AlreadyExists
@@ -183,38 +184,38 @@ fn is_lasting(refusal: &tonic::Status) -> bool {
     }
 }
 
-/// One span for what the node did, and one below it for each step.
+/// Builds a span for the node's part of a trace, with a child span for each step.
 fn spans(traced: &Traced) -> Vec<Span> {
     let Traced { revision, id, part } = traced;
     let trace_id = id.bytes().to_vec();
     let is_root = part.work() == Work::Write;
-    let named = |name: &str| {
+    let digest = |name: &str| {
         let text = format!("{id} {} {name}", part.node_id);
         Digest::of(text.as_bytes()).to_string()
     };
     let span_id = |name: &str| {
-        let digits = named(name);
+        let digits = digest(name);
         let number = u64::from_str_radix(digits.get(..16).unwrap_or_default(), 16);
         number.unwrap_or(1).to_be_bytes().to_vec()
     };
-    let (own, parent) = match is_root {
+    let (node_span_id, parent) = match is_root {
         true => (id.root().to_vec(), Vec::new()),
         false => (span_id("apply"), id.root().to_vec()),
     };
     let end_of = |step: &v1::TraceStep| {
-        let took = step.took.unwrap_or_default();
-        begun(step) + Duration::try_from(took).unwrap_or_default()
+        let duration = step.took.unwrap_or_default();
+        begun(step) + Duration::try_from(duration).unwrap_or_default()
     };
     let now = SystemTime::now();
-    let begin = part.steps.first().map_or(now, begun);
+    let start = part.steps.first().map_or(now, begun);
     let end = part.steps.last().map_or(now, end_of);
-    let whole = Span {
+    let node_span = Span {
         trace_id: trace_id.clone(),
-        span_id: own.clone(),
+        span_id: node_span_id.clone(),
         parent_span_id: parent,
         name: if is_root { "write spec" } else { "apply spec" }.to_owned(),
         kind: SpanKind::Internal.into(),
-        start_time_unix_nano: nanos(begin),
+        start_time_unix_nano: nanos(start),
         end_time_unix_nano: nanos(end),
         attributes: vec![
             text("hafleet.node", &part.node_id),
@@ -229,19 +230,19 @@ fn spans(traced: &Traced) -> Vec<Span> {
     let steps = part.steps.iter().enumerate().map(|(number, step)| Span {
         trace_id: trace_id.clone(),
         span_id: span_id(&format!("{} {number}", part.work().as_str_name())),
-        parent_span_id: own.clone(),
+        parent_span_id: node_span_id.clone(),
         name: step.name.clone(),
         kind: SpanKind::Internal.into(),
         start_time_unix_nano: nanos(begun(step)),
         end_time_unix_nano: nanos(end_of(step)),
         ..Span::default()
     });
-    std::iter::once(whole).chain(steps).collect()
+    std::iter::once(node_span).chain(steps).collect()
 }
 
-fn nanos(at: SystemTime) -> u64 {
-    let since = at.duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
+fn nanos(time: SystemTime) -> u64 {
+    let since_epoch = time.duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since_epoch.as_nanos()).unwrap_or(u64::MAX)
 }
 
 fn text(key: &str, value: &str) -> KeyValue {

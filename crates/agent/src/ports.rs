@@ -1,5 +1,5 @@
-//! The ports on which an agent listens beside its own. One that another program holds costs the agent nothing else: it goes on without,
-//! says so, and takes it when it is free.
+//! The ports of the agent's optional listeners. If one cannot be bound, the agent runs without that listener, reports
+//! the error and retries.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,14 +11,13 @@ use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::time::sleep;
 
-/// Between two attempts to take one.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Those that cannot be had, by their keys in the agent's file.
+/// The current bind errors, by the port's key in `agent.toml`.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Ports(Arc<Mutex<BTreeMap<&'static str, String>>>);
 
-/// One that is to be taken.
+/// A configured port that has not necessarily been bound yet.
 #[derive(Debug, Clone)]
 pub(crate) struct Port {
     key: &'static str,
@@ -27,7 +26,7 @@ pub(crate) struct Port {
 }
 
 impl Ports {
-    /// The one that stands at `key` in the agent's file.
+    /// Returns a handle for the port that is configured at `key`.
     pub(crate) fn port(&self, key: &'static str, address: SocketAddr) -> Port {
         Port {
             key,
@@ -36,16 +35,16 @@ impl Ports {
         }
     }
 
-    /// Those that cannot be had, and why; none where all can.
+    /// Returns the bind errors as one message, or `None` if there are none.
     pub(crate) fn missing(&self) -> Option<String> {
-        let missing = self.0.lock();
-        let words: Vec<_> = missing.values().map(String::as_str).collect();
-        (!words.is_empty()).then(|| words.join(", "))
+        let errors = self.0.lock();
+        let messages: Vec<_> = errors.values().map(String::as_str).collect();
+        (!messages.is_empty()).then(|| messages.join(", "))
     }
 }
 
 impl Port {
-    /// Takes it, as soon as it can be had.
+    /// Binds the port, retrying until it succeeds.
     pub(crate) async fn listen(&self) -> TcpListener {
         loop {
             match bind(self.address) {
@@ -54,34 +53,34 @@ impl Port {
                     return listener;
                 }
                 Err(error) => {
-                    let why = match error.kind() {
+                    let reason = match error.kind() {
                         io::ErrorKind::AddrInUse => "is already in use".to_owned(),
                         _ => format!("cannot be bound: {error}"),
                     };
-                    let words = format!("{} {} {why}", self.key, self.address);
-                    self.all.0.lock().insert(self.key, words);
+                    let message = format!("{} {} {reason}", self.key, self.address);
+                    self.all.0.lock().insert(self.key, message);
                 }
             }
             sleep(RETRY).await;
         }
     }
 
-    /// Misses it no more.
+    /// Stops reporting this port's bind error.
     pub(crate) fn give_up(&self) {
         self.all.0.lock().remove(self.key);
     }
 
-    /// Why it cannot be had, if so.
+    /// Returns this port's bind error, if any.
     pub(crate) fn problem(&self) -> Option<String> {
         self.all.0.lock().get(self.key).cloned()
     }
 }
 
-/// How many connections may wait to be taken; the kernel's `net.core.somaxconn` bounds it as well.
+/// The listen backlog. The kernel caps it at `net.core.somaxconn`.
 const BACKLOG: u32 = 4096;
 
-/// Takes `address`. Who is turned away is so after its connection is made: more may wait for that than the 128 of the
-/// standard library, so that of a flood none takes the place of a node.
+/// Binds `address` with a larger backlog than the standard library's 128. Unwanted connections can only be rejected
+/// after they are accepted, so a flood could otherwise crowd out other nodes.
 pub(crate) fn bind(address: SocketAddr) -> std::io::Result<TcpListener> {
     let socket = match address {
         SocketAddr::V4(_) => TcpSocket::new_v4(),
@@ -97,19 +96,19 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_port_is_taken_when_it_is_free() {
+    async fn port_is_bound_once_free() {
         let other = bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = other.local_addr().unwrap();
         let ports = Ports::default();
         let port = ports.port("http.listen", address);
-        let taken = tokio::spawn(async move { port.listen().await });
+        let listening = tokio::spawn(async move { port.listen().await });
         while ports.missing().is_none() {
             sleep(Duration::from_millis(5)).await;
         }
-        let words = format!("http.listen {address} is already in use");
-        assert_eq!(ports.missing(), Some(words));
+        let expected = format!("http.listen {address} is already in use");
+        assert_eq!(ports.missing(), Some(expected));
         drop(other);
-        assert_eq!(taken.await.unwrap().local_addr().unwrap(), address);
+        assert_eq!(listening.await.unwrap().local_addr().unwrap(), address);
         assert_eq!(ports.missing(), None);
     }
 }

@@ -1,8 +1,8 @@
-//! How much anybody may ask of this agent over a connection that was let in: how often, how much at once, and how slowly.
+//! Per-caller limits on request rate, in-flight bytes and the time to receive a request.
 //!
-//! What connections may come at all is decided before ([`hafleet_identity::admission`]). A call that is over a limit is
-//! refused with `RESOURCE_EXHAUSTED` or `DEADLINE_EXCEEDED` and words that say which; the connection goes on. Gossip is a
-//! call that lasts as long as its connection, and has limits of its own where its frames are read.
+//! Connection limits are enforced earlier, by [`hafleet_identity::admission`]. An RPC that exceeds a limit fails with
+//! `RESOURCE_EXHAUSTED` or `DEADLINE_EXCEEDED` and a message that names the limit; the connection stays open. Gossip
+//! streams last as long as their connection, so their frames are limited where they are decoded.
 
 use std::collections::HashMap;
 use std::num::NonZeroU32;
@@ -24,19 +24,19 @@ use tonic::transport::Server;
 
 use crate::config::RequestLimits;
 
-/// The calls whose requests never end.
+/// The streaming RPCs, whose request bodies never end.
 const GOSSIP: [&str; 2] = ["/hafleet.v1.Peer/Gossip", "/hafleet.v1.Peer/GossipBothWays"];
-/// What a node may do more than a person: it passes on what all people ask of it.
+/// The multiplier for a node's rate limit, which is higher because a node relays the requests of all its users.
 const NODE_FACTOR: NonZeroU32 = const { NonZeroU32::new(20).unwrap() };
-/// A silent connection is asked for a sign of life after this time, and is given it once more to answer.
+/// The idle time before an HTTP/2 ping, and the timeout for its acknowledgement.
 const KEEPALIVE: Duration = Duration::from_secs(20);
-/// The longest headers of a call, in bytes.
+/// The maximum size of a request's headers, in bytes.
 const MAX_HEADERS_LEN: u32 = 16 * 1024;
-/// Above so many callers, those who ask nothing now are forgotten.
+/// The number of tracked callers above which idle callers are evicted.
 const MAX_CALLERS: usize = 1_000;
 
 impl RequestLimits {
-    /// A server whose connections keep to the limits that HTTP/2 has itself.
+    /// Returns a server builder with the HTTP/2 limits applied.
     pub(crate) fn server(&self) -> Server {
         Server::builder()
             .max_concurrent_streams(self.streams_per_connection)
@@ -46,7 +46,7 @@ impl RequestLimits {
     }
 }
 
-/// The layer around all services.
+/// The tower layer that enforces [`RequestLimits`] for all services.
 #[derive(Clone)]
 pub(crate) struct RequestGuard {
     shared: Arc<Shared>,
@@ -62,10 +62,10 @@ struct Shared {
 
 impl RequestGuard {
     pub(crate) fn new(limits: RequestLimits) -> Self {
-        let people = limits.requests_per_second;
+        let user_rate = limits.requests_per_second;
         let shared = Shared {
-            people: Rates::new(people),
-            nodes: Rates::new(people.saturating_mul(NODE_FACTOR)),
+            people: Rates::new(user_rate),
+            nodes: Rates::new(user_rate.saturating_mul(NODE_FACTOR)),
             limits,
             sent: Mutex::default(),
             refused: Mutex::default(),
@@ -93,21 +93,21 @@ impl Shared {
         )))
     }
 
-    /// What `caller` has sent and was not answered.
+    /// Returns the counter of `caller`'s in-flight request bytes.
     fn sent_by(&self, caller: &Identity) -> Arc<AtomicUsize> {
-        let mut sent = self.sent.lock();
-        if sent.len() > MAX_CALLERS {
-            sent.retain(|_, bytes| Arc::strong_count(bytes) > 1);
+        let mut in_flight = self.sent.lock();
+        if in_flight.len() > MAX_CALLERS {
+            in_flight.retain(|_, bytes| Arc::strong_count(bytes) > 1);
         }
-        Arc::clone(sent.entry(caller.clone()).or_default())
+        Arc::clone(in_flight.entry(caller.clone()).or_default())
     }
 
-    /// A line in the log now and then, since somebody may cause many.
+    /// Counts a rejection. Logging is rate-limited, because one caller can cause many rejections.
     fn count(&self, caller: &Identity, reason: &str) {
-        let mut refused = self.refused.lock();
-        let told = refused.one_more(Instant::now());
-        drop(refused);
-        if let Some((count, since_last)) = told {
+        let mut rejections = self.refused.lock();
+        let summary = rejections.one_more(Instant::now());
+        drop(rejections);
+        if let Some((count, since_last)) = summary {
             tracing::warn!(%caller, reason, count, since_last, "rejecting requests");
         }
     }
@@ -124,7 +124,7 @@ impl<S> tower::Layer<S> for RequestGuard {
     }
 }
 
-/// A service behind the guard.
+/// A service wrapped by [`RequestGuard`].
 #[derive(Clone)]
 pub(crate) struct Guarded<S> {
     shared: Arc<Shared>,
@@ -147,40 +147,40 @@ where
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let Some(caller) = request.extensions().get::<Caller>().cloned() else {
-            let unknown = Status::unauthenticated("the caller is not authenticated");
-            return Box::pin(async move { Ok(unknown.into_http()) });
+            let status = Status::unauthenticated("the caller is not authenticated");
+            return Box::pin(async move { Ok(status.into_http()) });
         };
         let caller = caller.identity;
-        if let Err(refused) = self.shared.admit(&caller) {
-            return Box::pin(async move { Ok(refused.into_http()) });
+        if let Err(status) = self.shared.admit(&caller) {
+            return Box::pin(async move { Ok(status.into_http()) });
         }
         if GOSSIP.contains(&request.uri().path()) {
             return Box::pin(self.inner.call(request));
         }
-        let sending = Arc::new(Sending {
+        let in_flight = Arc::new(Sending {
             bytes: AtomicUsize::default(),
             total: self.shared.sent_by(&caller),
         });
-        let (shared, of_body) = (Arc::clone(&self.shared), Arc::clone(&sending));
+        let (shared, body_in_flight) = (Arc::clone(&self.shared), Arc::clone(&in_flight));
         let request = request.map(|inner| {
             Body::new(TimedBody {
                 deadline: Box::pin(tokio::time::sleep(shared.limits.message_deadline)),
                 shared,
                 caller,
-                sending: of_body,
+                sending: body_in_flight,
                 inner,
             })
         });
-        let answered = self.inner.call(request);
+        let response = self.inner.call(request);
         Box::pin(async move {
-            // What was sent counts until it is answered.
-            let _sending = sending;
-            answered.await
+            // The request's bytes count against the caller until the response is ready.
+            let _in_flight = in_flight;
+            response.await
         })
     }
 }
 
-/// What one call has sent. It counts for the caller until it is dropped.
+/// The bytes received for one request. They count toward the caller's total until this value is dropped.
 struct Sending {
     bytes: AtomicUsize,
     total: Arc<AtomicUsize>,
@@ -193,7 +193,7 @@ impl Drop for Sending {
     }
 }
 
-/// A call's message on its way in, which has to end in time.
+/// A request body that enforces the deadline and the limit on in-flight bytes.
 struct TimedBody {
     deadline: Pin<Box<Sleep>>,
     shared: Arc<Shared>,
@@ -233,9 +233,9 @@ impl http_body::Body for TimedBody {
             Poll::Pending if self.deadline.as_mut().poll(context).is_ready() => {
                 self.shared
                     .count(&self.caller, "request body timed out");
-                let within = self.shared.limits.message_deadline;
-                let late = format!("the request was not received completely within {within:?}");
-                Poll::Ready(Some(Err(Status::deadline_exceeded(late))))
+                let timeout = self.shared.limits.message_deadline;
+                let message = format!("the request was not received completely within {timeout:?}");
+                Poll::Ready(Some(Err(Status::deadline_exceeded(message))))
             }
             other => other,
         }

@@ -23,22 +23,22 @@ fn node() -> Identity {
 }
 
 #[test]
-fn one_who_calls_too_often_is_refused_and_nobody_else() {
+fn rate_limit_is_per_caller() {
     let guard = RequestGuard::new(RequestLimits {
         requests_per_second: NonZeroU32::new(5).unwrap(),
         ..RequestLimits::default()
     });
-    let admitted = |who: &Identity| (0..150).filter(|_| guard.shared.admit(who).is_ok()).count();
+    let admitted = |caller: &Identity| (0..150).filter(|_| guard.shared.admit(caller).is_ok()).count();
     let ada = admitted(&person("ada"));
     assert!((10..50).contains(&ada), "{ada}");
-    let refused = guard.shared.admit(&person("ada")).unwrap_err();
-    assert_eq!(refused.code(), Code::ResourceExhausted);
-    assert!(refused.message().contains("limits.requests_per_second"));
+    let status = guard.shared.admit(&person("ada")).unwrap_err();
+    assert_eq!(status.code(), Code::ResourceExhausted);
+    assert!(status.message().contains("limits.requests_per_second"));
     assert!(guard.shared.admit(&person("bob")).is_ok());
     assert_eq!(admitted(&node()), 150);
 }
 
-/// A message whose parts come when they are sent.
+/// A request body whose chunks come from a channel.
 struct Parts(mpsc::Receiver<Bytes>);
 
 impl http_body::Body for Parts {
@@ -49,14 +49,14 @@ impl http_body::Body for Parts {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let part = self.0.poll_recv(context);
-        part.map(|part| part.map(|part| Ok(Frame::data(part))))
+        let chunk = self.0.poll_recv(context);
+        chunk.map(|chunk| chunk.map(|chunk| Ok(Frame::data(chunk))))
     }
 }
 
-/// What a service behind the guard reads of a body, and how that ends.
+/// Creates a guarded request body and the sender that feeds it.
 fn body(guard: &RequestGuard, caller: &Identity) -> (mpsc::Sender<Bytes>, TimedBody) {
-    let (sender, parts) = mpsc::channel(8);
+    let (sender, chunks) = mpsc::channel(8);
     let body = TimedBody {
         deadline: Box::pin(tokio::time::sleep(guard.shared.limits.message_deadline)),
         shared: Arc::clone(&guard.shared),
@@ -65,7 +65,7 @@ fn body(guard: &RequestGuard, caller: &Identity) -> (mpsc::Sender<Bytes>, TimedB
             bytes: AtomicUsize::default(),
             total: guard.shared.sent_by(caller),
         }),
-        inner: Body::new(Parts(parts)),
+        inner: Body::new(Parts(chunks)),
     };
     (sender, body)
 }
@@ -79,7 +79,7 @@ async fn next(body: &mut TimedBody) -> Option<Result<usize, Code>> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_message_that_dribbles_is_ended() {
+async fn slow_request_body_times_out() {
     let guard = RequestGuard::new(RequestLimits::default());
     let (sender, mut body) = body(&guard, &person("ada"));
     tokio::spawn(async move {
@@ -87,49 +87,49 @@ async fn a_message_that_dribbles_is_ended() {
             tokio::time::sleep(Duration::from_secs(4)).await;
         }
     });
-    let mut parts = 0;
+    let mut chunks = 0;
     let end = loop {
         match next(&mut body).await {
-            Some(Ok(_)) => parts += 1,
+            Some(Ok(_)) => chunks += 1,
             other => break other,
         }
     };
     assert_eq!(end, Some(Err(Code::DeadlineExceeded)));
-    assert!((7..=9).contains(&parts), "{parts} in 30 s");
+    assert!((7..=9).contains(&chunks), "{chunks} in 30 s");
 }
 
 #[tokio::test]
-async fn what_is_not_answered_yet_is_bounded_over_all_calls_of_one() {
+async fn in_flight_bytes_are_limited_per_caller() {
     let guard = RequestGuard::new(RequestLimits {
         message_bytes: 100,
         ..RequestLimits::default()
     });
-    let (first, mut one) = body(&guard, &person("ada"));
-    let (second, mut two) = body(&guard, &person("ada"));
-    let (other, mut three) = body(&guard, &person("bob"));
+    let (first, mut first_body) = body(&guard, &person("ada"));
+    let (second, mut second_body) = body(&guard, &person("ada"));
+    let (other, mut other_body) = body(&guard, &person("bob"));
     for sender in [&first, &second, &other] {
         sender.send(Bytes::from_static(&[0; 60])).await.unwrap();
     }
-    assert_eq!(next(&mut one).await, Some(Ok(60)));
-    assert_eq!(next(&mut two).await, Some(Err(Code::ResourceExhausted)));
-    assert_eq!(next(&mut three).await, Some(Ok(60)));
-    drop((one, two));
-    let (again, mut four) = body(&guard, &person("ada"));
-    again.send(Bytes::from_static(&[0; 60])).await.unwrap();
-    assert_eq!(next(&mut four).await, Some(Ok(60)));
+    assert_eq!(next(&mut first_body).await, Some(Ok(60)));
+    assert_eq!(next(&mut second_body).await, Some(Err(Code::ResourceExhausted)));
+    assert_eq!(next(&mut other_body).await, Some(Ok(60)));
+    drop((first_body, second_body));
+    let (retry, mut retry_body) = body(&guard, &person("ada"));
+    retry.send(Bytes::from_static(&[0; 60])).await.unwrap();
+    assert_eq!(next(&mut retry_body).await, Some(Ok(60)));
 }
 
 #[tokio::test]
-async fn nobody_is_served_who_is_not_known() {
+async fn unauthenticated_request_is_rejected() {
     let guard = RequestGuard::new(RequestLimits::default());
-    let never = tower::service_fn(|_: http::Request<Body>| async {
+    let inner = tower::service_fn(|_: http::Request<Body>| async {
         Ok::<_, std::convert::Infallible>(http::Response::new(Body::empty()))
     });
-    let mut service = guard.layer(never);
-    let answer = service
+    let mut service = guard.layer(inner);
+    let response = service
         .call(http::Request::new(Body::empty()))
         .await
         .unwrap();
-    let status = answer.headers().get("grpc-status").unwrap();
+    let status = response.headers().get("grpc-status").unwrap();
     assert_eq!(status, &(Code::Unauthenticated as i32).to_string());
 }

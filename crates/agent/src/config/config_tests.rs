@@ -26,7 +26,7 @@ fn load(text: &str) -> Result<Config, String> {
 }
 
 #[test]
-fn a_file_is_read_with_its_defaults() {
+fn loads_with_defaults() {
     let config = load(WHOLE).unwrap();
     assert_eq!(config.address(), "192.0.2.1:7440".parse().unwrap());
     assert_eq!(config.listen(), config.address());
@@ -45,7 +45,7 @@ fn a_file_is_read_with_its_defaults() {
 }
 
 #[test]
-fn the_node_is_named_after_its_host() {
+fn node_id_defaults_to_host_name() {
     let config = load(&WHOLE.replace("node_id = \"lb1\"", "")).unwrap();
     assert_eq!(
         config.node_id.as_str(),
@@ -54,13 +54,13 @@ fn the_node_is_named_after_its_host() {
 }
 
 #[test]
-fn an_unknown_key_names_the_nearest_known_one() {
+fn unknown_key_suggests_closest_match() {
     let error = load(&WHOLE.replace("zone =", "zoen =")).unwrap_err();
     assert!(
         error.contains("agent.toml") && error.contains("`zoen`") && error.contains("`zone`"),
         "{error}"
     );
-    // One that stands in another section is told its place.
+    // The error for a misplaced key names the correct section.
     let error = load(&WHOLE.replace("zone =", "reload_min_interval =")).unwrap_err();
     assert!(error.contains("move it to [haproxy]"), "{error}");
     let error = load(&WHOLE.replace("settle =", "seeds =")).unwrap_err();
@@ -73,10 +73,10 @@ fn an_unknown_key_names_the_nearest_known_one() {
 }
 
 #[test]
-fn a_fault_names_the_value() {
+fn error_includes_invalid_value() {
     let error = load(&WHOLE.replace("192.0.2.1", "192.0.2.400")).unwrap_err();
-    let words = "address: `192.0.2.400` is not an IP address; use a value such as 192.0.2.1";
-    assert!(error.contains(words), "{error}");
+    let expected = "address: `192.0.2.400` is not an IP address; use a value such as 192.0.2.1";
+    assert!(error.contains(expected), "{error}");
     let error = load(&WHOLE.replace("\"150ms\"", "150")).unwrap_err();
     assert!(
         error.contains("haproxy.settle") && error.contains("150"),
@@ -85,7 +85,7 @@ fn a_fault_names_the_value() {
 }
 
 #[test]
-fn a_fault_names_its_key_and_what_is_allowed() {
+fn error_includes_key() {
     let cases = [
         ("fleet = \"shop\"", "", "fleet"),
         ("192.0.2.1", "nowhere", "address"),
@@ -101,14 +101,14 @@ fn a_fault_names_its_key_and_what_is_allowed() {
         ),
         ("[log]", "[log", "agent.toml"),
     ];
-    for (found, replaced, named) in cases {
-        let error = load(&WHOLE.replace(found, replaced)).unwrap_err();
-        assert!(error.contains(named), "{replaced}: {error}");
+    for (original, replacement, expected) in cases {
+        let error = load(&WHOLE.replace(original, replacement)).unwrap_err();
+        assert!(error.contains(expected), "{replacement}: {error}");
     }
 }
 
 #[test]
-fn a_file_that_is_not_there_is_said_to_be_missing() {
+fn missing_file_is_reported() {
     let error = Config::load(Path::new("/nonexistent/agent.toml"))
         .unwrap_err()
         .to_string();
@@ -119,75 +119,75 @@ fn a_file_that_is_not_there_is_said_to_be_missing() {
 }
 
 #[test]
-fn a_service_is_named_with_what_belongs_to_it() {
+fn process_mode_determines_valid_keys() {
     let head = "fleet = \"shop\"\naddress = \"192.0.2.1\"\nnode_id = \"lb1\"\n[haproxy]\n";
-    let with = |rest: &str| load(&format!("{head}{rest}"));
+    let load_with = |rest: &str| load(&format!("{head}{rest}"));
     let file = "config_file = \"/etc/haproxy/haproxy.cfg\"\n";
-    let systemd = with(&format!(
+    let systemd = load_with(&format!(
         "process = \"systemd\"\nfirewall = \"nft\"\n{file}"
     ))
     .unwrap();
     let unit = "haproxy.service".to_owned();
     assert_eq!(systemd.haproxy.process(), ProcessMode::Systemd { unit });
     assert_eq!(systemd.haproxy.firewall, FirewallChoice::Nft);
-    let words = "process = \"command\"\nreload_command = [\"/opt/a b\", \"$x\"]\n";
-    let command = with(&format!("{words}{file}")).unwrap();
+    let keys = "process = \"command\"\nreload_command = [\"/opt/a b\", \"$x\"]\n";
+    let command = load_with(&format!("{keys}{file}")).unwrap();
     let reload = vec!["/opt/a b".to_owned(), "$x".to_owned()];
     let start = None;
     assert_eq!(
         command.haproxy.process(),
         ProcessMode::Command { reload, start }
     );
-    let refused = |rest: &str, key: &str| {
-        let words = with(rest).unwrap_err();
-        assert!(words.contains(key), "{words}");
+    let assert_rejected = |rest: &str, key: &str| {
+        let error = load_with(rest).unwrap_err();
+        assert!(error.contains(key), "{error}");
     };
-    refused("process = \"systemd\"\n", "haproxy.config_file");
-    refused("unit = \"x.service\"\n", "haproxy.unit");
+    assert_rejected("process = \"systemd\"\n", "haproxy.config_file");
+    assert_rejected("unit = \"x.service\"\n", "haproxy.unit");
     let no_command = format!("process = \"command\"\n{file}");
-    refused(&no_command, "haproxy.reload_command");
+    assert_rejected(&no_command, "haproxy.reload_command");
 }
 
 #[test]
-fn what_is_published_is_the_address_of_haproxy_unless_it_is_said() {
+fn published_addresses_default_to_haproxy_address() {
     use Fact::{Given, Metadata};
     use NodeAddress::{Ipv6, Private, Public};
-    let own = Given("192.0.2.1".parse().unwrap());
+    let default = Given("192.0.2.1".parse().unwrap());
     let config = load(WHOLE).unwrap();
-    assert_eq!(config.addresses(), [(Public, own), (Private, own)].into());
+    assert_eq!(config.addresses(), [(Public, default), (Private, default)].into());
     assert_eq!(config.weight, 100);
 
-    let told = "weight = 0\n[addresses]\npublic = \"imds\"\nipv6 = \"2001:db8::5\"\n[haproxy]";
-    let config = load(&WHOLE.replace("[haproxy]", told)).unwrap();
+    let section = "weight = 0\n[addresses]\npublic = \"imds\"\nipv6 = \"2001:db8::5\"\n[haproxy]";
+    let config = load(&WHOLE.replace("[haproxy]", section)).unwrap();
     let ipv6 = Given("2001:db8::5".parse().unwrap());
-    let expected = [(Public, Metadata), (Private, own), (Ipv6, ipv6)];
+    let expected = [(Public, Metadata), (Private, default), (Ipv6, ipv6)];
     assert_eq!(config.addresses(), expected.into());
     assert_eq!(config.weight, 0);
 }
 
 #[test]
-fn what_cannot_be_published_is_a_fault() {
-    for (given, words) in [
+fn invalid_published_addresses_are_rejected() {
+    for (entry, expected) in [
         ("ipv6 = \"192.0.2.1\"", "is not an IPv6 address"),
         ("public = \"imsd\"", "neither an address nor \"imds\""),
         ("private = \"0.0.0.0\"", "not a routable address"),
     ] {
-        let section = format!("[addresses]\n{given}\n[haproxy]");
+        let section = format!("[addresses]\n{entry}\n[haproxy]");
         let error = load(&WHOLE.replace("[haproxy]", &section)).unwrap_err();
         assert!(
-            error.contains("addresses.") && error.contains(words),
+            error.contains("addresses.") && error.contains(expected),
             "{error}"
         );
     }
 }
 
 #[test]
-fn keys_of_name_servers_are_read_and_never_printed() {
+fn tsig_keys_are_loaded_and_redacted() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("secret");
     let secret = "aGFmbGVldCBzZWNyZXQga2V5IGZvciB0ZXN0cyBvbmx5";
-    let told = format!("[dns_keys.\"update.example.com\"]\nsecret_file = {file:?}\n[haproxy]");
-    let text = WHOLE.replace("[haproxy]", &told);
+    let section = format!("[dns_keys.\"update.example.com\"]\nsecret_file = {file:?}\n[haproxy]");
+    let text = WHOLE.replace("[haproxy]", &section);
     let error = load(&text).unwrap_err();
     assert!(
         error.contains("dns_keys.update.example.com.secret_file"),
@@ -217,19 +217,19 @@ fn syntax_errors_from_copying_name_their_cause() {
 }
 
 #[test]
-fn an_audit_log_and_an_issuer_have_their_defaults_and_bounds() {
-    let with = |part: &str| load(&format!("{WHOLE}\n{part}"));
-    let audit = with("[audit]\nfile = \"/var/log/audit.jsonl\"").unwrap();
+fn audit_and_issuer_defaults_and_bounds() {
+    let load_with = |section: &str| load(&format!("{WHOLE}\n{section}"));
+    let audit = load_with("[audit]\nfile = \"/var/log/audit.jsonl\"").unwrap();
     let audit = audit.audit;
     assert_eq!((audit.max_bytes(), audit.keep()), (10_000_000, 5));
     let issuer = "[issuer]\ncertificate = \"/i.pem\"\nkey = \"/k.pem\"\n";
-    let own = with(issuer).unwrap();
-    assert_eq!(own.issuer_address(), "192.0.2.1:7441".parse().unwrap());
-    assert_eq!(own.issuer.valid_for().as_secs(), 30 * 86_400);
-    let usual = load(WHOLE).unwrap();
-    assert_eq!(usual.issuer.own(), None);
-    assert_eq!(usual.issuer_address(), own.issuer_address());
-    for (part, words) in [
+    let custom = load_with(issuer).unwrap();
+    assert_eq!(custom.issuer_address(), "192.0.2.1:7441".parse().unwrap());
+    assert_eq!(custom.issuer.valid_for().as_secs(), 30 * 86_400);
+    let default = load(WHOLE).unwrap();
+    assert_eq!(default.issuer.own(), None);
+    assert_eq!(default.issuer_address(), custom.issuer_address());
+    for (section, expected) in [
         ("[audit]\nkeep = 3", "audit.file: required"),
         ("[audit]\nfile = \"here\"", "here is not an absolute path"),
         ("[audit]\nfile = \"/a\"\nmax_bytes = 9", "9 is too small"),
@@ -244,42 +244,42 @@ fn an_audit_log_and_an_issuer_have_their_defaults_and_bounds() {
         ),
         ("[issuer]\nkey = \"/k\"", "certificate"),
     ] {
-        let error = with(part).unwrap_err();
-        assert!(error.contains(words), "{error}");
+        let error = load_with(section).unwrap_err();
+        assert!(error.contains(expected), "{error}");
     }
 }
 
 #[test]
-fn callers_of_lb_agent_are_known_or_on_this_machine() {
+fn lb_agent_callers_must_be_authenticated_or_local() {
     use hafleet_gateways::lb_agent::Local;
     use hafleet_gateways::lb_agent::Scope;
-    let with = |part: &str| {
-        let part = format!("[lb_agent]\ndefault_backend = \"app\"\n{part}");
-        load(&format!("{WHOLE}\n{part}")).map(|config| config.lb_agent.unwrap())
+    let load_with = |section: &str| {
+        let section = format!("[lb_agent]\ndefault_backend = \"app\"\n{section}");
+        load(&format!("{WHOLE}\n{section}")).map(|config| config.lb_agent.unwrap())
     };
     assert!(load(WHOLE).unwrap().lb_agent.is_none());
-    let own = with("scope = \"node\"").unwrap();
-    assert_eq!(own.listen, "127.0.0.1:6666".parse().unwrap());
+    let node_scope = load_with("scope = \"node\"").unwrap();
+    assert_eq!(node_scope.listen, "127.0.0.1:6666".parse().unwrap());
     assert_eq!(
-        (own.scope, own.keys().local),
+        (node_scope.scope, node_scope.keys().local),
         (Scope::ThisNode, Local::Node)
     );
-    let fleet = with("certificate = \"/ada.pem\"").unwrap();
+    let fleet = load_with("certificate = \"/ada.pem\"").unwrap();
     assert_eq!(fleet.keys().local, Local::Person("/ada.pem".into()));
-    let named = with("scope = \"node\"\nusers = [\"1001\", \"no-such-user\"]").unwrap();
-    let (users, unknown) = named.local_users();
+    let with_users = load_with("scope = \"node\"\nusers = [\"1001\", \"no-such-user\"]").unwrap();
+    let (users, unknown) = with_users.local_users();
     assert!(users.has(0) && users.has(1001));
     assert_eq!(unknown, ["no-such-user"]);
     let token = "tokens = [{ file = \"/t\", certificate = \"/ada.pem\" }]\n";
-    let known = with(token).unwrap();
+    let with_token = load_with(token).unwrap();
     assert_eq!(
-        (known.keys().local, known.tokens.len()),
+        (with_token.keys().local, with_token.tokens.len()),
         (Local::Refused, 1)
     );
     let public = "listen = \"0.0.0.0:6666\"\n";
-    let public_tls = with(&format!("{public}tls = true")).unwrap();
+    let public_tls = load_with(&format!("{public}tls = true")).unwrap();
     assert_eq!(public_tls.keys().local, Local::Refused);
-    for (part, words) in [
+    for (section, expected) in [
         (public, "0.0.0.0:6666 is not loopback"),
         (&format!("{public}{token}"), "set lb_agent.tls = true"),
         ("", "lb_agent.certificate: required"),
@@ -295,8 +295,8 @@ fn callers_of_lb_agent_are_known_or_on_this_machine() {
         ),
         ("only_prefx = \"i-\"", "did you mean `only_prefix`"),
     ] {
-        let error = with(part).unwrap_err();
-        assert!(error.contains(words), "{part}: {error}");
+        let error = load_with(section).unwrap_err();
+        assert!(error.contains(expected), "{section}: {error}");
     }
     let witness = "witness = true\nnode_id";
     let text = WHOLE.replacen("node_id", witness, 1);
@@ -308,8 +308,8 @@ fn callers_of_lb_agent_are_known_or_on_this_machine() {
 }
 
 #[test]
-fn keys_are_in_clear_where_others_can_listen_in() {
-    for (part, clear) in [
+fn detects_plaintext_elb_listener_outside_loopback() {
+    for (section, expected) in [
         (
             "listen = \"192.0.2.1:7442\"\ntls = false",
             Some("192.0.2.1:7442"),
@@ -317,15 +317,15 @@ fn keys_are_in_clear_where_others_can_listen_in() {
         ("listen = \"192.0.2.1:7442\"", None),
         ("tls = false", None),
     ] {
-        let config = load(&format!("{WHOLE}\n[elb]\n{part}\n")).unwrap();
-        let found = config.elb.as_ref().and_then(elb::Settings::clear);
-        assert_eq!(found, clear.map(|clear| clear.parse().unwrap()), "{part}");
+        let config = load(&format!("{WHOLE}\n[elb]\n{section}\n")).unwrap();
+        let plaintext = config.elb.as_ref().and_then(elb::Settings::clear);
+        assert_eq!(plaintext, expected.map(|expected| expected.parse().unwrap()), "{section}");
     }
 }
 
 #[test]
-fn all_ports_of_an_agent_are_known() {
-    let parts = "[lb_agent]\nscope = \"node\"\ndefault_backend = \"app\"\n[elb]\n[http]\nlisten = \"127.0.0.1:9100\"\n";
-    let config = load(&format!("{WHOLE}\n{parts}")).unwrap();
+fn ports_includes_every_listener() {
+    let sections = "[lb_agent]\nscope = \"node\"\ndefault_backend = \"app\"\n[elb]\n[http]\nlisten = \"127.0.0.1:9100\"\n";
+    let config = load(&format!("{WHOLE}\n{sections}")).unwrap();
     assert_eq!(config.ports(), [6666, 7440, 7441, 7442, 9100].into());
 }

@@ -1,4 +1,4 @@
-//! The section `dns_keys`: with what updates of name servers are signed (TSIG).
+//! The `[dns_keys]` section: the TSIG keys that sign dynamic DNS updates.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -18,10 +18,11 @@ fn default_algorithm() -> String {
     "hmac-sha256".to_owned()
 }
 
-/// The keys by their names, which are those that the name servers have for them. What cannot be read is a fault.
+/// Loads the keys by name, which must match the key name on the DNS server. Adds an error for each unreadable or
+/// invalid key.
 pub(super) fn read(
     sections: &BTreeMap<String, DnsKeySection>,
-    faults: &mut Vec<String>,
+    errors: &mut Vec<String>,
 ) -> BTreeMap<String, UpdateKey> {
     let mut keys = BTreeMap::new();
     for (name, section) in sections {
@@ -29,13 +30,13 @@ pub(super) fn read(
         let secret = match std::fs::read_to_string(&section.secret_file) {
             Ok(secret) => secret,
             Err(error) => {
-                faults.push(format!("dns_keys.{name}.secret_file: {file}: {error}"));
+                errors.push(format!("dns_keys.{name}.secret_file: {file}: {error}"));
                 continue;
             }
         };
         match UpdateKey::new(name, &section.algorithm, &secret) {
             Ok(key) => drop(keys.insert(name.clone(), key)),
-            Err(error) => faults.push(format!("dns_keys.{name}: {error}")),
+            Err(error) => errors.push(format!("dns_keys.{name}: {error}")),
         }
     }
     keys

@@ -1,45 +1,45 @@
-//! The section `docker`: which engine's containers are servers.
+//! The `[docker]` section, which configures container discovery.
 
 use std::path::PathBuf;
 
 use hafleet_discovery::docker::DockerEngine;
 use serde::Deserialize;
 
-/// The Docker engine beside the agent, if there is one whose containers are servers.
+/// The connection to the local Docker engine, whose containers are discovered as servers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct DockerConfig {
     endpoint: Option<String>,
-    /// The authority of its certificate.
+    /// The CA certificate that verifies the engine.
     pub ca: Option<PathBuf>,
-    /// The certificate that the agent shows.
+    /// The agent's client certificate.
     pub certificate: Option<PathBuf>,
-    /// Its key.
+    /// The private key of the client certificate.
     pub key: Option<PathBuf>,
 }
 
 impl DockerConfig {
-    /// How the engine is reached; none where there is none.
+    /// Returns the engine's endpoint, or `None` if no engine is configured.
     ///
     /// # Errors
-    /// The keys that do not go together, and what would.
+    /// Fails if the endpoint is invalid, or the TLS keys do not match its scheme.
     pub fn engine(&self) -> Result<Option<DockerEngine>, String> {
-        let keys = |are_given: bool| {
+        let tls_keys = |is_set: bool| {
             let files = [
                 ("docker.ca", &self.ca),
                 ("docker.certificate", &self.certificate),
                 ("docker.key", &self.key),
             ];
-            let found = files
+            let matching = files
                 .into_iter()
-                .filter(|(_, file)| file.is_some() == are_given);
-            found.map(|(key, _)| key).collect::<Vec<_>>().join(", ")
+                .filter(|(_, file)| file.is_some() == is_set);
+            matching.map(|(key, _)| key).collect::<Vec<_>>().join(", ")
         };
-        let given = keys(true);
+        let configured = tls_keys(true);
         let Some(endpoint) = &self.endpoint else {
-            return match given.is_empty() {
+            return match configured.is_empty() {
                 true => Ok(None),
-                false => Err(format!("{given}: requires docker.endpoint")),
+                false => Err(format!("{configured}: requires docker.endpoint")),
             };
         };
         let engine = match endpoint.split_once("://") {
@@ -48,13 +48,13 @@ impl DockerConfig {
             }
             Some(("tcp" | "http", address)) => {
                 let address = address.parse().ok();
-                let address = address.filter(|at: &std::net::SocketAddr| at.ip().is_loopback());
+                let address = address.filter(|address: &std::net::SocketAddr| address.ip().is_loopback());
                 address.map(DockerEngine::Loopback)
             }
             Some(("https", address)) => {
                 let files = (&self.ca, &self.certificate, &self.key);
                 let (Some(authority), Some(certificate), Some(key)) = files else {
-                    let missing = keys(false);
+                    let missing = tls_keys(false);
                     return Err(format!("{missing}: required for an https endpoint"));
                 };
                 return Ok(Some(DockerEngine::Tls {
@@ -71,7 +71,7 @@ impl DockerConfig {
                 "docker.endpoint: invalid endpoint {endpoint:?}; use unix:///var/run/docker.sock, \
                  https://HOST:PORT with ca, certificate and key, or tcp://127.0.0.1:PORT"
             )),
-            Some(_) if !given.is_empty() => Err(format!("{given}: applies only to an https endpoint")),
+            Some(_) if !configured.is_empty() => Err(format!("{configured}: applies only to an https endpoint")),
             engine => Ok(engine),
         }
     }
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn an_engine_is_a_socket_or_protected() {
+    fn endpoint_must_be_local_or_use_tls() {
         let socket = read("unix:///var/run/docker.sock", false).unwrap();
         assert_eq!(
             socket,
@@ -101,10 +101,10 @@ mod tests {
         );
         assert!(read("tcp://127.0.0.1:2375", false).is_ok());
         assert!(read("https://docker.test:2376", true).unwrap().is_some());
-        let fault = |endpoint, with_files| read(endpoint, with_files).unwrap_err();
-        assert!(fault("tcp://192.0.2.1:2375", false).contains("docker.endpoint"));
-        assert!(fault("/var/run/docker.sock", false).contains("unix:///"));
-        assert!(fault("https://docker.test:2376", false).contains("docker.key"));
-        assert!(fault("unix:///x", true).contains("only to an https endpoint"));
+        let error = |endpoint, with_files| read(endpoint, with_files).unwrap_err();
+        assert!(error("tcp://192.0.2.1:2375", false).contains("docker.endpoint"));
+        assert!(error("/var/run/docker.sock", false).contains("unix:///"));
+        assert!(error("https://docker.test:2376", false).contains("docker.key"));
+        assert!(error("unix:///x", true).contains("only to an https endpoint"));
     }
 }

@@ -1,4 +1,4 @@
-//! Messages for faults in an agent's file or environment: source, key, value and remedy.
+//! Formats errors in `agent.toml` or the environment with their source, key, value and remedy.
 
 use std::path::Path;
 
@@ -9,53 +9,53 @@ use figment::value::Value;
 
 use super::Config;
 
-/// One fault of what was `given` by the file or the environment, in one line.
-pub(super) fn fault(path: &Path, given: &Figment, error: &figment::Error) -> String {
+/// Formats one deserialization error. `figment` holds the merged file and environment.
+pub(super) fn fault(path: &Path, figment: &Figment, error: &figment::Error) -> String {
     let source = error.metadata.as_ref().map_or_else(
         || path.display().to_string(),
         |metadata| match &metadata.source {
             Some(figment::Source::File(file)) => file.display().to_string(),
-            // What the file leaves out is derived from the machine, or from other keys.
+            // Defaults derived from the host or from other keys are attributed to the file.
             Some(_) => path.display().to_string(),
             None => "environment".to_owned(),
         },
     );
     let key = error.path.join(".");
     let problem = match &error.kind {
-        Kind::UnknownField(found, known) => {
+        Kind::UnknownField(unknown, known) => {
             let nearest = known.iter().max_by(|a, b| {
-                strsim::jaro_winkler(found, a).total_cmp(&strsim::jaro_winkler(found, b))
+                strsim::jaro_winkler(unknown, a).total_cmp(&strsim::jaro_winkler(unknown, b))
             });
-            let hint = match section_of(found) {
+            let hint = match section_of(unknown) {
                 Some(section) => format!("move it to {section}; "),
                 None => nearest
                     .map(|nearest| format!("did you mean `{nearest}`? "))
                     .unwrap_or_default(),
             };
             return format!(
-                "{source}: {key}: unknown key `{found}`; {hint}valid keys: {}",
+                "{source}: {key}: unknown key `{unknown}`; {hint}valid keys: {}",
                 known.join(", ")
             );
         }
         Kind::MissingField(field) => return format!("{source}: `{field}` is missing"),
-        Kind::Message(words) if words.starts_with("TOML parse error") => {
+        Kind::Message(message) if message.starts_with("TOML parse error") => {
             let text = std::fs::read_to_string(path).unwrap_or_default();
             match likely_cause(&text) {
-                Some(cause) => format!("{}\n{cause}", words.trim_end()),
-                None => words.clone(),
+                Some(cause) => format!("{}\n{cause}", message.trim_end()),
+                None => message.clone(),
             }
         }
-        // The words of the type that would not have it, which do not always name what they got.
-        Kind::Message(words) => {
-            let value = given.find_value(&key).ok();
+        // A message from a `Deserialize` implementation does not always include the rejected value.
+        Kind::Message(message) => {
+            let value = figment.find_value(&key).ok();
             match value.and_then(|value| written(&value)) {
-                Some(value) if words.contains("IP address") => {
+                Some(value) if message.contains("IP address") => {
                     format!(
                         "`{value}` is not an IP address; use a value such as 192.0.2.1 or 2001:db8::1"
                     )
                 }
-                Some(value) if !words.contains(&value) => format!("{words}: found `{value}`"),
-                _ => words.clone(),
+                Some(value) if !message.contains(&value) => format!("{message}: found `{value}`"),
+                _ => message.clone(),
             }
         }
         kind => kind.to_string(),
@@ -84,33 +84,33 @@ fn likely_cause(text: &str) -> Option<String> {
     })
 }
 
-/// The section that has a key `found`; none where there is no such key. What the file's type takes is asked for each.
-fn section_of(found: &str) -> Option<String> {
-    let refused = |text: String| -> Option<figment::Error> {
-        let read: Result<Config, _> = Figment::from(Toml::string(&text)).extract();
-        read.err()
+/// Finds the section that accepts the key `name`, by deserializing a probe for each section.
+fn section_of(name: &str) -> Option<String> {
+    let parse_error = |text: String| -> Option<figment::Error> {
+        let result: Result<Config, _> = Figment::from(Toml::string(&text)).extract();
+        result.err()
     };
-    let Kind::UnknownField(_, sections) = refused("\"?\" = 1".to_owned())?.kind else {
+    let Kind::UnknownField(_, sections) = parse_error("\"?\" = 1".to_owned())?.kind else {
         return None;
     };
-    if sections.contains(&found) {
+    if sections.contains(&name) {
         return Some("the top of the file, before all sections".to_owned());
     }
-    let takes = |section: &str, key: &str| {
-        let error = refused(format!("{section} = {{ {key:?} = 1 }}"));
+    let accepts = |section: &str, key: &str| {
+        let error = parse_error(format!("{section} = {{ {key:?} = 1 }}"));
         error.is_none_or(|error| match &error.kind {
             Kind::UnknownField(..) => false,
-            // A key that is no section takes no table.
+            // A top-level key that is not a section rejects the table itself.
             _ => error.path.len() != 1 || matches!(error.kind, Kind::MissingField(_)),
         })
     };
-    // One whose keys are names of somebody's choice takes all.
-    let has = |section: &&&'static str| takes(section, found) && !takes(section, "?");
-    let section = sections.iter().find(has)?;
+    // Skip sections with user-defined keys, which accept any name.
+    let has_key = |section: &&&'static str| accepts(section, name) && !accepts(section, "?");
+    let section = sections.iter().find(has_key)?;
     Some(format!("[{section}]"))
 }
 
-/// A single value as it was written.
+/// Formats a string or number for an error message.
 fn written(value: &Value) -> Option<String> {
     match value {
         Value::String(_, text) => Some(text.clone()),

@@ -1,4 +1,4 @@
-//! The section `haproxy`: the HAProxy beside the agent.
+//! The `[haproxy]` section.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -7,26 +7,26 @@ use hafleet_haproxy::{FirewallChoice, HandoverChoice, ProcessMode};
 use hafleet_model::spec::TimeSpan;
 use serde::Deserialize;
 
-/// The HAProxy beside the agent.
+/// The settings of the local HAProxy.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct HaproxyConfig {
-    /// The program; looked up in PATH if absent.
+    /// The path of the binary. Defaults to a search of `PATH`.
     pub binary: Option<PathBuf>,
-    /// Where clients reach it, and what a bind on `node` listens on; the agent's address unless it is said.
+    /// The address that clients connect to and that a bind on `node` listens on. Defaults to the agent's address.
     pub address: IpAddr,
-    /// Whether other nodes run on this machine: a bind of all addresses listens on this one alone then.
+    /// Whether other nodes run on this machine. If so, wildcard binds listen only on `address`.
     #[serde(default)]
     pub shares_machine: bool,
-    /// The certificates that binds name.
+    /// The directory of the certificate files that binds refer to.
     #[serde(default = "default_certificate_dir")]
     pub certificate_dir: PathBuf,
-    /// Where the directory is made in which the fleet's certificates are put for HAProxy, with their keys; with HAProxy's
-    /// configuration if absent.
+    /// The parent of the directory that holds the fleet's certificates and private keys for HAProxy. Defaults to the
+    /// location of HAProxy's configuration.
     pub secrets_dir: Option<PathBuf>,
-    /// Where its configuration, its maps and the notes on it are kept; `haproxy` in the data directory if absent.
+    /// The directory for HAProxy's configuration, maps and applied state. Defaults to `haproxy` in the data directory.
     pub files_dir: Option<PathBuf>,
-    /// Where runtime sockets are put; their paths have to be short. `run` in the data directory unless it is said.
+    /// The directory for runtime sockets, whose paths must be short. Defaults to `run` in the data directory.
     pub runtime_dir: PathBuf,
     #[serde(default)]
     process: ProcessName,
@@ -34,20 +34,21 @@ pub struct HaproxyConfig {
     script: Option<PathBuf>,
     reload_command: Option<Vec<String>>,
     start_command: Option<Vec<String>>,
-    /// Where it reads its configuration, if a service starts it.
+    /// The configuration file that HAProxy reads when a service manager starts it.
     pub config_file: Option<PathBuf>,
-    /// Where its master can be asked about reloads, if it has one.
+    /// The master CLI socket, used to query the result of a reload.
     pub master_socket: Option<PathBuf>,
-    /// How a new process takes over from the old one.
+    /// The method by which a new process takes over from the old one.
     #[serde(default)]
     pub handover: HandoverChoice,
-    /// Which firewall is used where the handover needs one.
+    /// The firewall for handover methods that need one.
     #[serde(default)]
     pub firewall: FirewallChoice,
-    /// The least time from one reload to the next; some jitter is added. Changes meanwhile are taken together.
+    /// The minimum interval between reloads, before jitter. Changes within the interval are batched.
     #[serde(default = "default_reload_min_interval")]
     pub reload_min_interval: TimeSpan,
-    /// How long new connections settle before an old process is told to finish, where the handover needs that.
+    /// How long handshakes in progress may take before the old process is stopped, for handover methods that need this
+    /// delay.
     #[serde(default = "default_settle")]
     pub settle: TimeSpan,
 }
@@ -56,12 +57,12 @@ fn default_certificate_dir() -> PathBuf {
     PathBuf::from("/etc/hafleet/certificates")
 }
 
-/// So that a burst of writes becomes one reload or two, and old processes do not pile up.
+/// Coalesces a burst of writes into one or two reloads, so that old processes do not accumulate.
 fn default_reload_min_interval() -> TimeSpan {
     TimeSpan::from_secs(2)
 }
 
-/// Longer than the round trip of nearly all clients.
+/// Exceeds the round-trip time of nearly all clients.
 fn default_settle() -> TimeSpan {
     TimeSpan::from_millis(200)
 }
@@ -79,13 +80,13 @@ enum ProcessName {
 }
 
 impl HaproxyConfig {
-    /// Where its configuration, its maps and the notes on it are kept, by an agent whose state is in `data_dir`.
+    /// Returns the directory for HAProxy's configuration, maps and applied state.
     pub fn files_in(&self, data_dir: &Path) -> PathBuf {
-        let own = self.files_dir.clone();
-        own.unwrap_or_else(|| data_dir.join("haproxy"))
+        let configured = self.files_dir.clone();
+        configured.unwrap_or_else(|| data_dir.join("haproxy"))
     }
 
-    /// Who starts it.
+    /// Returns how HAProxy is started and reloaded.
     pub fn process(&self) -> ProcessMode {
         match self.process {
             ProcessName::Own => ProcessMode::Own,
@@ -103,31 +104,31 @@ impl HaproxyConfig {
         }
     }
 
-    /// Each key that does not belong to the mode in which HAProxy is started, or that the mode lacks, is a fault.
-    pub(super) fn check(&self, faults: &mut Vec<String>) {
+    /// Reports keys that do not apply to the process mode, and required keys that are missing.
+    pub(super) fn check(&self, errors: &mut Vec<String>) {
         let commands = [&self.reload_command, &self.start_command].map(Option::is_some);
-        for (key, is_given, mode) in [
+        for (key, is_set, mode) in [
             ("unit", self.unit.is_some(), ProcessName::Systemd),
             ("script", self.script.is_some(), ProcessName::Sysvinit),
             ("reload_command", commands[0], ProcessName::Command),
             ("start_command", commands[1], ProcessName::Command),
         ] {
-            if is_given && self.process != mode {
+            if is_set && self.process != mode {
                 let mode = format!("{mode:?}").to_lowercase();
-                faults.push(format!(
+                errors.push(format!(
                     "haproxy.{key}: applies only to process = \"{mode}\""
                 ));
             }
         }
         if self.process != ProcessName::Own && self.config_file.is_none() {
-            faults.push(
+            errors.push(
                 "haproxy.config_file: required; set it to the file that the service reads, such as \
                  \"/etc/haproxy/haproxy.cfg\""
                     .into(),
             );
         }
         if self.process == ProcessName::Command && self.reload_command.is_none() {
-            faults.push(
+            errors.push(
                 "haproxy.reload_command: required; set it to a list of the program and its arguments"
                     .into(),
             );

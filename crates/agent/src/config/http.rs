@@ -1,21 +1,20 @@
-//! The section `http`: the listener for machines.
+//! The `[http]` section.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 use serde::Deserialize;
 
-/// The listener for machines.
+/// The settings of the HTTP listener, which serves metrics and the dashboard.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct HttpConfig {
-    /// Where it listens.
     pub listen: SocketAddr,
-    /// Whether it speaks TLS, with the node's certificate.
+    /// Whether the listener uses TLS with the node certificate.
     pub tls: bool,
-    /// Files with tokens that are taken in place of a certificate.
+    /// The files with bearer tokens that are accepted instead of a client certificate.
     pub tokens: Vec<PathBuf>,
-    /// Whether people find the dashboard there.
+    /// Whether the listener serves the dashboard.
     pub dashboard: bool,
 }
 
@@ -31,21 +30,21 @@ impl Default for HttpConfig {
 }
 
 impl HttpConfig {
-    pub(super) fn check(&self, faults: &mut Vec<String>) {
+    pub(super) fn check(&self, errors: &mut Vec<String>) {
         let listen = self.listen;
         if listen.port() == 0 {
-            faults.push("http.listen: port 0 is not allowed; use a port from 1 to 65535".into());
+            errors.push("http.listen: port 0 is not allowed; use a port from 1 to 65535".into());
         }
-        let is_clear = !listen.ip().is_loopback() && !self.tls;
-        if is_clear && self.tokens.is_empty() {
-            faults.push(format!(
+        let is_exposed = !listen.ip().is_loopback() && !self.tls;
+        if is_exposed && self.tokens.is_empty() {
+            errors.push(format!(
                 "http.listen: {listen} is not loopback, so anyone who can reach it could read the \
                  fleet's metrics; set http.tls = true to require a fleet certificate, set \
                  http.tokens, or listen on 127.0.0.1"
             ));
         }
-        if is_clear && self.dashboard {
-            faults.push(format!(
+        if is_exposed && self.dashboard {
+            errors.push(format!(
                 "http.dashboard: without TLS, an eavesdropper on {listen} could hijack dashboard \
                  sessions; set http.tls = true, or listen on 127.0.0.1"
             ));

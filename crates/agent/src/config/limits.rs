@@ -1,4 +1,4 @@
-//! The section `limits`: how much anybody may ask of the agent's port.
+//! The `[limits]` section: connection and request limits for the agent's port.
 
 use std::num::{NonZeroU32, NonZeroUsize};
 use std::time::Duration;
@@ -7,10 +7,10 @@ use hafleet_identity::ConnectionLimits;
 use hafleet_model::spec::TimeSpan;
 use serde::Deserialize;
 
-/// With fewer calls at once two agents could not gossip and hand over documents at the same time.
+/// With fewer concurrent streams, two agents could not gossip and replicate documents at the same time.
 const MIN_STREAMS: u32 = 8;
 
-/// How much of the agent's port anybody may have, and ask; what is absent is as usual.
+/// The configured limits. An unset limit uses its default.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct LimitsConfig {
@@ -25,16 +25,16 @@ pub struct LimitsConfig {
     message_deadline: Option<TimeSpan>,
 }
 
-/// What may be asked over connections.
+/// The limits on RPCs over established connections.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RequestLimits {
-    /// Calls at once on one connection.
+    /// The maximum number of concurrent RPCs per connection.
     pub streams_per_connection: u32,
-    /// Calls a second by one person, twice as many in a burst; a node may make twenty times as many.
+    /// The request rate per user, with bursts of twice as many. A node's limit is 20 times higher.
     pub requests_per_second: NonZeroU32,
-    /// How long the message of a call may take to arrive.
+    /// The time limit for receiving a request body.
     pub message_deadline: Duration,
-    /// How many bytes of messages that are not answered yet one person or node may have sent, over all its connections.
+    /// The maximum total size of one caller's in-flight requests, across all its connections.
     pub message_bytes: usize,
 }
 
@@ -50,47 +50,47 @@ impl Default for RequestLimits {
 }
 
 impl LimitsConfig {
-    /// Those of connections and handshakes.
+    /// Returns the connection and handshake limits, with defaults applied.
     pub fn connections(&self) -> ConnectionLimits {
-        let usual = ConnectionLimits::default();
-        let or = |given: Option<NonZeroUsize>, usual| given.map_or(usual, NonZeroUsize::get);
+        let default = ConnectionLimits::default();
+        let or_default = |configured: Option<NonZeroUsize>, default| configured.map_or(default, NonZeroUsize::get);
         ConnectionLimits {
-            handshakes: or(self.handshakes, usual.handshakes),
-            handshakes_per_address: or(self.handshakes_per_address, usual.handshakes_per_address),
+            handshakes: or_default(self.handshakes, default.handshakes),
+            handshakes_per_address: or_default(self.handshakes_per_address, default.handshakes_per_address),
             handshakes_per_second: self
                 .handshakes_per_second
-                .unwrap_or(usual.handshakes_per_second),
-            connections: or(self.connections, usual.connections),
-            connections_per_address: or(
+                .unwrap_or(default.handshakes_per_second),
+            connections: or_default(self.connections, default.connections),
+            connections_per_address: or_default(
                 self.connections_per_address,
-                usual.connections_per_address,
+                default.connections_per_address,
             ),
-            connections_per_identity: or(
+            connections_per_identity: or_default(
                 self.connections_per_identity,
-                usual.connections_per_identity,
+                default.connections_per_identity,
             ),
         }
     }
 
-    /// Those of calls.
+    /// Returns the request limits, with defaults applied.
     pub fn requests(&self) -> RequestLimits {
-        let usual = RequestLimits::default();
+        let default = RequestLimits::default();
         let streams = self.streams_per_connection.map(NonZeroU32::get);
         let deadline = self.message_deadline.map(TimeSpan::duration);
         RequestLimits {
-            streams_per_connection: streams.unwrap_or(usual.streams_per_connection),
+            streams_per_connection: streams.unwrap_or(default.streams_per_connection),
             requests_per_second: self
                 .requests_per_second
-                .unwrap_or(usual.requests_per_second),
-            message_deadline: deadline.unwrap_or(usual.message_deadline),
-            ..usual
+                .unwrap_or(default.requests_per_second),
+            message_deadline: deadline.unwrap_or(default.message_deadline),
+            ..default
         }
     }
 
-    pub(super) fn check(&self, faults: &mut Vec<String>) {
+    pub(super) fn check(&self, errors: &mut Vec<String>) {
         let streams = self.requests().streams_per_connection;
         if streams < MIN_STREAMS {
-            faults.push(format!(
+            errors.push(format!(
                 "limits.streams_per_connection: {streams} is too few for traffic between agents; \
                  use {MIN_STREAMS} or more"
             ));

@@ -1,6 +1,6 @@
-//! The agent's file and its environment, read once at start into values that are valid.
+//! Loads and validates the agent configuration from `agent.toml` and the environment, once at startup.
 //!
-//! Each section is one type, which serde fills. Its `check` has the rules between keys.
+//! Each section deserializes into one type, whose `check` method validates what serde cannot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -42,88 +42,78 @@ pub use telemetry::{AuditConfig, LogConfig, LogFormat, StatsdConfig, StatsdForma
 use dns_keys::DnsKeySection;
 use node::AddressesConfig;
 
-/// Before each key of the environment; two underscores stand between a section and its key.
+/// The prefix of environment variables. Two underscores separate a section from its key.
 const ENVIRONMENT_PREFIX: &str = "HAFLEET_AGENT_";
-/// The port of agents unless told otherwise.
+/// The default gRPC port of an agent.
 pub const DEFAULT_PORT: u16 = 7440;
-/// Below that, a node that is starved of its processor is taken for dead.
+/// With a shorter interval, a CPU-starved node would be declared dead.
 const MIN_GOSSIP_INTERVAL: TimeSpan = TimeSpan::from_millis(500);
-/// Above that, a fleet takes minutes to notice who is gone.
+/// With a longer interval, failure detection would take minutes.
 const MAX_GOSSIP_INTERVAL: TimeSpan = TimeSpan::from_secs(10);
 
-/// Everything an agent is told about itself and its machine. What the file leaves out has its default, also where that depends on
-/// other keys.
+/// The agent configuration, with all defaults applied, including those that depend on other keys.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
-    /// Its name in the fleet; the machine's unless it is said.
+    /// The node's name in the fleet. Defaults to the host name.
     pub node_id: NodeId,
-    /// The fleet.
     pub fleet: FleetName,
     address: IpAddr,
     #[serde(default = "default_port")]
     port: u16,
     listen: IpAddr,
-    /// Agents to meet first, HOST:PORT.
+    /// The agents to contact at startup, as `HOST:PORT`.
     #[serde(default, deserialize_with = "with_ports::<_, DEFAULT_PORT>")]
     pub seeds: Vec<String>,
-    /// Where it keeps its state.
+    /// The directory for persistent state.
     pub data_dir: PathBuf,
-    /// Whether it runs no HAProxy: it counts when a majority is asked for and may lead, and is never in service.
+    /// Whether the node runs without HAProxy. A witness counts toward the quorum and can be the leader, but never
+    /// serves traffic.
     #[serde(default)]
     pub witness: bool,
     member_retention: Option<TimeSpan>,
-    /// Which instance of EC2 it is, where that is known.
+    /// The node's EC2 instance.
     pub instance: Option<Fact<InstanceName>>,
-    /// Its availability zone.
+    /// The node's availability zone.
     pub zone: Option<String>,
     #[serde(default)]
     addresses: AddressesConfig,
-    /// Its share of clients where names in DNS spread them by weight, 0 to 255.
+    /// The node's weight in weighted DNS records, from 0 to 255.
     #[serde(default = "NodeReport::default_weight")]
     pub weight: u8,
-    /// How often it gossips; the same in the whole fleet.
+    /// The gossip interval, which must be the same on all nodes.
     #[serde(default = "default_gossip_interval")]
     pub gossip_interval: TimeSpan,
-    /// Its certificate, key and authority.
+    /// The node certificate, its private key and the root CA certificate.
     #[serde(default = "default_tls", with = "TlsSection")]
     pub tls: IdentityFiles,
-    /// How the fleet's secrets are kept.
     pub secrets: SecretsConfig,
-    /// Its HAProxy.
     pub haproxy: HaproxyConfig,
-    /// How it makes itself known to etcd, where a spec has sources there.
+    /// The credentials for etcd discovery sources.
     #[serde(default)]
     pub etcd: EtcdSettings,
-    /// Its Docker engine, if it has one whose containers are servers.
     #[serde(default)]
     pub docker: DockerConfig,
     #[serde(default, rename = "dns_keys")]
     dns_keys_section: BTreeMap<String, DnsKeySection>,
-    /// The keys with which updates of name servers are signed, by their names.
+    /// The TSIG keys for dynamic DNS updates, by name.
     #[serde(skip)]
     pub dns_keys: BTreeMap<String, UpdateKey>,
-    /// How much anybody may ask of its port.
     #[serde(default)]
     pub limits: LimitsConfig,
-    /// Its log.
     #[serde(default)]
     pub log: LogConfig,
-    /// Where its audit log is written, if to a file.
     #[serde(default)]
     pub audit: AuditConfig,
-    /// How it certifies new nodes.
     #[serde(default)]
     pub issuer: IssuerConfig,
-    /// The listener for callers of lb-agent, if it has one.
+    /// The lb-agent compatibility listener.
     pub lb_agent: Option<lb_agent::Settings>,
-    /// The listener for programs written for Elastic Load Balancing, if it has one.
+    /// The listener for the Elastic Load Balancing API.
     pub elb: Option<elb::Settings>,
-    /// The listener for machines, if it has one.
+    /// The HTTP listener for metrics and the dashboard.
     pub http: Option<HttpConfig>,
-    /// Where its figures are pushed, if anywhere.
     pub statsd: Option<StatsdConfig>,
-    /// Where its traces are sent, if anywhere.
     pub traces: Option<TracesConfig>,
 }
 
@@ -135,11 +125,11 @@ struct TlsSection {
     key: PathBuf,
 }
 
-/// The section `secrets`.
+/// The `[secrets]` section.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SecretsConfig {
-    /// The key of this node, to which the fleet's secrets are sealed. Made when there is none.
+    /// The node's private key for decrypting the fleet's secrets. It is generated if missing.
     pub key_file: PathBuf,
 }
 
@@ -155,44 +145,44 @@ fn default_tls() -> IdentityFiles {
     IdentityFiles::from_directory(Path::new("/etc/hafleet/identity"))
 }
 
-/// A file or an environment that is no configuration; one line for each fault.
+/// An invalid configuration, displayed with one line per error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{}", .0.join("\n"))]
 pub struct ConfigError(Vec<String>);
 
 impl Config {
-    /// Reads `path`, and over it the environment: `HAFLEET_AGENT_FLEET` is `fleet`, `HAFLEET_AGENT_LOG__FORMAT` is
-    /// `format` of the section `log`.
+    /// Loads `path` and applies overrides from the environment. For example, `HAFLEET_AGENT_FLEET` sets `fleet`, and
+    /// `HAFLEET_AGENT_LOG__FORMAT` sets `log.format`.
     ///
     /// # Errors
-    /// Every fault, each naming the file or variable, the key, what was found and what is allowed.
+    /// Returns all errors, each with its source, the key, the invalid value and the allowed values.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
-        let missing = match path.metadata() {
-            Ok(found) if found.is_file() => None,
+        let file_error = match path.metadata() {
+            Ok(metadata) if metadata.is_file() => None,
             Err(error) if error.kind() != io::ErrorKind::NotFound => Some(error.to_string()),
             _ => Some("no such file; see `hafleet agent --help`".to_owned()),
         };
-        if let Some(why) = missing {
-            return Err(ConfigError(vec![format!("{}: {why}", path.display())]));
+        if let Some(reason) = file_error {
+            return Err(ConfigError(vec![format!("{}: {reason}", path.display())]));
         }
         let environment = Env::prefixed(ENVIRONMENT_PREFIX).split("__");
-        let given = Figment::new()
+        let figment = Figment::new()
             .merge(Toml::file_exact(path))
             .merge(environment);
-        let given = with_dependent_defaults(given);
-        let mut config: Self = given.extract().map_err(|errors| {
-            let faults = errors.into_iter();
+        let figment = with_dependent_defaults(figment);
+        let mut config: Self = figment.extract().map_err(|errors| {
+            let errors = errors.into_iter();
             ConfigError(
-                faults
-                    .map(|error| errors::fault(path, &given, &error))
+                errors
+                    .map(|error| errors::fault(path, &figment, &error))
                     .collect(),
             )
         })?;
-        let faults = config.check();
-        if !faults.is_empty() {
-            let faults = faults.into_iter();
-            let faults = faults.map(|fault| format!("{}: {fault}", path.display()));
-            return Err(ConfigError(faults.collect()));
+        let messages = config.check();
+        if !messages.is_empty() {
+            let messages = messages.into_iter();
+            let messages = messages.map(|message| format!("{}: {message}", path.display()));
+            return Err(ConfigError(messages.collect()));
         }
         Ok(config)
     }
@@ -203,61 +193,61 @@ impl Config {
         keys.map(|key| key.secret_file.clone())
     }
 
-    /// Where others reach its gRPC port.
+    /// Returns the advertised gRPC address.
     pub fn address(&self) -> SocketAddr {
         SocketAddr::new(self.address, self.port)
     }
 
-    /// Where it listens; the same unless the machine is behind address translation.
+    /// Returns the gRPC listen address, which differs from the advertised address behind NAT.
     pub fn listen(&self) -> SocketAddr {
         SocketAddr::new(self.listen, self.port)
     }
 
-    /// How long a node that is dead is kept, before the fleet goes on without it. The leader's counts.
+    /// Returns how long a dead node remains a member. Only the leader's setting takes effect.
     pub fn member_retention(&self) -> Duration {
         self.member_retention
             .map_or(MEMBER_RETENTION, TimeSpan::duration)
     }
 
-    /// Where new nodes reach its issuer.
+    /// Returns the advertised address of the join listener.
     pub fn issuer_address(&self) -> SocketAddr {
         SocketAddr::new(self.address, self.issuer.port)
     }
 
-    /// Where its issuer listens.
+    /// Returns the listen address of the join listener.
     pub fn issuer_listen(&self) -> SocketAddr {
         SocketAddr::new(self.listen, self.issuer.port)
     }
 
-    /// Where clients that resolve names in DNS are sent. Where nothing is said, the address of its HAProxy is taken: as IPv6 if it
-    /// is such, and else as the public and the private one. Nobody is ever sent to a witness.
+    /// Returns the addresses to publish in DNS, or none for a witness. HAProxy's address is the default for `ipv6` if
+    /// it is an IPv6 address, and for `public` and `private` otherwise.
     pub fn addresses(&self) -> BTreeMap<NodeAddress, Fact<IpAddr>> {
-        let of_haproxy = self.haproxy.address;
-        let said = [
+        let haproxy_address = self.haproxy.address;
+        let configured = [
             (NodeAddress::Public, self.addresses.public),
             (NodeAddress::Private, self.addresses.private),
             (NodeAddress::Ipv6, self.addresses.ipv6),
         ];
-        let known = said.into_iter().filter_map(|(kind, said)| {
-            let is_of_kind = of_haproxy.is_ipv6() == (kind == NodeAddress::Ipv6);
-            let usual = is_of_kind.then_some(Fact::Given(of_haproxy));
-            Some((kind, said.or(usual)?))
+        let addresses = configured.into_iter().filter_map(|(kind, configured)| {
+            let is_same_family = haproxy_address.is_ipv6() == (kind == NodeAddress::Ipv6);
+            let default = is_same_family.then_some(Fact::Given(haproxy_address));
+            Some((kind, configured.or(default)?))
         });
-        known.filter(|_| !self.witness).collect()
+        addresses.filter(|_| !self.witness).collect()
     }
 
-    /// All ports at which the agent listens.
+    /// Returns all ports that the agent listens on.
     pub fn ports(&self) -> BTreeSet<u16> {
         let others = [
             self.lb_agent.as_ref().map(|lb_agent| lb_agent.listen),
             self.elb.as_ref().map(|elb| elb.listen),
             self.http.as_ref().map(|http| http.listen),
         ];
-        let others = others.into_iter().flatten().map(|place| place.port());
+        let others = others.into_iter().flatten().map(|address| address.port());
         others.chain([self.port, self.issuer.port]).collect()
     }
 
-    /// What a configuration of HAProxy may depend on besides the spec.
+    /// Returns the node-specific inputs for rendering HAProxy's configuration.
     pub fn node_context(&self) -> NodeContext {
         NodeContext {
             fleet: self.fleet.to_string(),
@@ -268,66 +258,67 @@ impl Config {
         }
     }
 
-    /// Where the agent keeps the certificate and key that it has made itself, and an issuer of the fleet until that is stored.
+    /// Returns the directory for the renewed node certificate and key. It also holds an intermediate CA until the fleet
+    /// has stored it.
     pub fn identity_directory(&self) -> PathBuf {
         self.data_dir.join("identity")
     }
 
-    /// What the rules between keys forbid.
+    /// Validates all sections, loads the TSIG keys and returns the errors.
     fn check(&mut self) -> Vec<String> {
-        let mut faults = Vec::new();
+        let mut errors = Vec::new();
         if self.port == 0 {
-            faults.push("port: 0 is not allowed; use a port from 1 to 65535".into());
+            errors.push("port: 0 is not allowed; use a port from 1 to 65535".into());
         }
-        let mut told = [
+        let mut advertised = [
             ("address", self.address),
             ("haproxy.address", self.haproxy.address),
         ]
         .into_iter();
-        if let Some((key, address)) = told.find(|(_, address)| address.is_unspecified()) {
-            faults.push(format!(
+        if let Some((key, address)) = advertised.find(|(_, address)| address.is_unspecified()) {
+            errors.push(format!(
                 "{key}: {address} is not a routable address"
             ));
         }
         let interval = self.gossip_interval;
         if interval < MIN_GOSSIP_INTERVAL || interval > MAX_GOSSIP_INTERVAL {
-            faults.push(format!(
+            errors.push(format!(
                 "gossip_interval: {interval} is not allowed; use {MIN_GOSSIP_INTERVAL} to {MAX_GOSSIP_INTERVAL}"
             ));
         }
-        self.haproxy.check(&mut faults);
-        self.addresses.check(&mut faults);
-        faults.extend(self.docker.engine().err());
-        self.issuer.check(self.port, &mut faults);
+        self.haproxy.check(&mut errors);
+        self.addresses.check(&mut errors);
+        errors.extend(self.docker.engine().err());
+        self.issuer.check(self.port, &mut errors);
         if let Some(lb_agent) = &self.lb_agent {
-            lb_agent.check(self.witness, &mut faults);
+            lb_agent.check(self.witness, &mut errors);
         }
         if let Some(elb) = &self.elb {
-            elb.check(&mut faults);
+            elb.check(&mut errors);
         }
-        self.http.iter().for_each(|http| http.check(&mut faults));
+        self.http.iter().for_each(|http| http.check(&mut errors));
         self.statsd
             .iter()
-            .for_each(|statsd| statsd.check(&mut faults));
+            .for_each(|statsd| statsd.check(&mut errors));
         self.traces
             .iter()
-            .for_each(|traces| traces.check(&mut faults));
-        self.audit.check(&mut faults);
-        self.limits.check(&mut faults);
-        self.dns_keys = dns_keys::read(&self.dns_keys_section, &mut faults);
-        faults
+            .for_each(|traces| traces.check(&mut errors));
+        self.audit.check(&mut errors);
+        self.limits.check(&mut errors);
+        self.dns_keys = dns_keys::read(&self.dns_keys_section, &mut errors);
+        errors
     }
 }
 
-/// `given` with the defaults that depend on the machine, or on other keys.
-fn with_dependent_defaults(given: Figment) -> Figment {
+/// Adds the defaults that depend on the host or on other keys.
+fn with_dependent_defaults(figment: Figment) -> Figment {
     let host = rustix::system::uname();
-    let data_dir = given.extract_inner("data_dir");
+    let data_dir = figment.extract_inner("data_dir");
     let data_dir: PathBuf = data_dir.unwrap_or_else(|_| "/var/lib/hafleet".into());
-    // An agent without an address is refused for that.
-    let address = given.extract_inner("address");
+    // A missing address is reported later, during deserialization.
+    let address = figment.extract_inner("address");
     let address: IpAddr = address.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
-    given
+    figment
         .join(Serialized::default(
             "node_id",
             host.nodename().to_string_lossy(),
@@ -345,32 +336,32 @@ fn with_dependent_defaults(given: Figment) -> Figment {
         .join(Serialized::default("data_dir", data_dir))
 }
 
-/// Reads places, each `HOST:PORT` or a host alone, which gets the port `DEFAULT`.
+/// Deserializes a list of `HOST` or `HOST:PORT` strings, adding the port `DEFAULT` where it is missing.
 fn with_ports<'de, D: Deserializer<'de>, const DEFAULT: u16>(
-    from: D,
+    deserializer: D,
 ) -> Result<Vec<String>, D::Error> {
-    let places = Vec::<String>::deserialize(from)?.into_iter();
-    let places = places.map(|place| {
-        with_port(&place, DEFAULT).ok_or_else(|| {
+    let addresses = Vec::<String>::deserialize(deserializer)?.into_iter();
+    let addresses = addresses.map(|address| {
+        with_port(&address, DEFAULT).ok_or_else(|| {
             D::Error::custom(format_args!(
-                "{place:?} is not an address; use HOST or HOST:PORT"
+                "{address:?} is not an address; use HOST or HOST:PORT"
             ))
         })
     });
-    places.collect()
+    addresses.collect()
 }
 
-/// `HOST:PORT` of what may lack the port.
-fn with_port(seed: &str, default: u16) -> Option<String> {
-    let (host, port) = match seed.rsplit_once(':') {
+/// Normalizes `address` to `HOST:PORT`. Returns `None` if it is invalid.
+fn with_port(address: &str, default: u16) -> Option<String> {
+    let (host, port) = match address.rsplit_once(':') {
         Some((host, port)) if !host.contains(':') || host.ends_with(']') => {
             (host, port.parse().ok()?)
         }
-        Some(_) if seed.parse::<std::net::Ipv6Addr>().is_ok() => {
-            return Some(format!("[{seed}]:{default}"));
+        Some(_) if address.parse::<std::net::Ipv6Addr>().is_ok() => {
+            return Some(format!("[{address}]:{default}"));
         }
         Some(_) => return None,
-        None => (seed, default),
+        None => (address, default),
     };
     let is_host = !host.is_empty()
         && host

@@ -1,4 +1,4 @@
-//! What the file says of the machine itself, or leaves to EC2 to say: its instance and its addresses.
+//! The node's instance ID and addresses, which are either configured or read from EC2 instance metadata.
 
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -6,24 +6,24 @@ use std::str::FromStr;
 use hafleet_model::report::InstanceName;
 use serde::Deserialize;
 
-/// Where a fact about the machine is known from.
+/// The source of a property of the host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(
     try_from = "String",
     bound = "Self: TryFrom<String, Error: std::fmt::Display>"
 )]
 pub enum Fact<T> {
-    /// It is written in the file.
+    /// A literal value from the configuration.
     Given(T),
-    /// EC2's instance metadata service says it: `imds`.
+    /// The EC2 instance metadata service, written as `imds`.
     Metadata,
 }
 
 impl<T: FromStr> Fact<T> {
-    fn read(text: &str, refused: impl FnOnce(T::Err) -> String) -> Result<Self, String> {
+    fn read(text: &str, format_error: impl FnOnce(T::Err) -> String) -> Result<Self, String> {
         match text {
             "imds" => Ok(Self::Metadata),
-            given => given.parse().map(Self::Given).map_err(refused),
+            literal => literal.parse().map(Self::Given).map_err(format_error),
         }
     }
 }
@@ -46,7 +46,7 @@ impl TryFrom<String> for Fact<InstanceName> {
     }
 }
 
-/// The section `addresses`: where clients that resolve names in DNS are sent.
+/// The `[addresses]` section: the addresses that DNS records publish for this node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(super) struct AddressesConfig {
@@ -56,22 +56,22 @@ pub(super) struct AddressesConfig {
 }
 
 impl AddressesConfig {
-    pub(super) fn check(&self, faults: &mut Vec<String>) {
+    pub(super) fn check(&self, errors: &mut Vec<String>) {
         let keys = [
             ("public", self.public),
             ("private", self.private),
             ("ipv6", self.ipv6),
         ];
-        for (key, fact) in keys {
-            let Some(Fact::Given(address)) = fact else {
+        for (key, source) in keys {
+            let Some(Fact::Given(address)) = source else {
                 continue;
             };
             if address.is_unspecified() {
-                faults.push(format!(
+                errors.push(format!(
                     "addresses.{key}: {address} is not a routable address"
                 ));
             } else if key == "ipv6" && address.is_ipv4() {
-                faults.push(format!("addresses.ipv6: {address} is not an IPv6 address"));
+                errors.push(format!("addresses.ipv6: {address} is not an IPv6 address"));
             }
         }
     }
