@@ -97,7 +97,7 @@ fn what_cannot_listen_beside_others_is_refused_where_it_is_written() {
         (
             "  hosts:",
             "  attributes: {access_log: {interval: 7}}\n  hosts:",
-            "5 and 60 minutes",
+            "5 or 60 minutes",
         ),
         ("protocol: tcp", "protocol: ssl", "SSL needs one"),
         ("web1, 192", "'web 1', 192", "is no instance"),
