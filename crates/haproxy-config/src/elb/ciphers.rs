@@ -1,9 +1,10 @@
-//! What a security policy of AWS means for TLS (User Guide for Classic Load Balancers, "Predefined SSL security policies").
+//! Maps AWS security policies to TLS versions and ciphers (User Guide for Classic Load Balancers, "Predefined SSL
+//! security policies").
 
 use hafleet_model::spec::load_balancer::{Listener, Policy, SECURITY_POLICIES};
 use hafleet_model::spec::{LoadBalancer, TlsVersion};
 
-/// The ciphers of `ELBSecurityPolicy-TLS-1-2-2017-01`, most wanted first.
+/// The ciphers of `ELBSecurityPolicy-TLS-1-2-2017-01`, in order of preference.
 const OF_2017: [&str; 12] = [
     "ECDHE-ECDSA-AES128-GCM-SHA256",
     "ECDHE-RSA-AES128-GCM-SHA256",
@@ -19,7 +20,8 @@ const OF_2017: [&str; 12] = [
     "AES256-SHA256",
 ];
 
-/// What others have besides. Those that policies before 2016-08 have further are broken, and OpenSSL has them no more.
+/// The additional ciphers of the other policies. Policies before 2016-08 list more, but those are insecure and OpenSSL
+/// has removed them.
 const OLDER: [&str; 6] = [
     "ECDHE-ECDSA-AES128-SHA",
     "ECDHE-RSA-AES128-SHA",
@@ -29,29 +31,29 @@ const OLDER: [&str; 6] = [
     "AES256-SHA",
 ];
 
-/// OpenSSL refuses TLS 1.0 and 1.1 at any higher level.
+/// OpenSSL rejects TLS 1.0 and 1.1 at any higher security level.
 const OLD_VERSIONS: &str = "@SECLEVEL=0";
 
 type At<'s> = (&'s LoadBalancer, &'s Listener);
 
-/// The oldest version that the policies of `listeners`, which share a port, all allow.
+/// Returns the oldest TLS version that all `listeners` on a shared port allow.
 pub(super) fn min_version<'s>(listeners: impl Iterator<Item = At<'s>>) -> TlsVersion {
-    let oldest = listeners.map(|at| of_listener(at).0);
-    oldest.max().unwrap_or_default()
+    let versions = listeners.map(|listener| of_listener(listener).0);
+    versions.max().unwrap_or_default()
 }
 
-/// The ciphers that they all allow, as OpenSSL reads them; none where no policy chooses.
+/// Returns the ciphers that all `listeners` allow, as an OpenSSL cipher string, or `None` if no policy restricts them.
 pub(super) fn ciphers<'s>(listeners: impl Iterator<Item = At<'s>> + Clone) -> Option<String> {
-    let mut chosen = listeners
+    let mut cipher_lists = listeners
         .clone()
-        .map(|at| of_listener(at).1)
+        .map(|listener| of_listener(listener).1)
         .filter(|ciphers| !ciphers.is_empty());
-    let mut common = chosen.next()?;
-    for others in chosen {
+    let mut common = cipher_lists.next()?;
+    for others in cipher_lists {
         common.retain(|cipher| others.contains(cipher));
     }
-    let is_old = min_version(listeners) < TlsVersion::V1_2;
-    common.extend(is_old.then_some(OLD_VERSIONS));
+    let allows_legacy_tls = min_version(listeners) < TlsVersion::V1_2;
+    common.extend(allows_legacy_tls.then_some(OLD_VERSIONS));
     Some(common.join(":"))
 }
 
@@ -60,30 +62,30 @@ fn of_listener((balancer, listener): At<'_>) -> (TlsVersion, Vec<&str>) {
     policy.map_or_else(|| (TlsVersion::V1_2, OF_2017.to_vec()), offered)
 }
 
-/// The oldest version that a policy allows, and its ciphers: AWS has one attribute for each, with OpenSSL's name. None are OpenSSL's
-/// own choice.
+/// Returns the minimum TLS version and the ciphers of `policy`. AWS has one attribute per cipher, under its OpenSSL
+/// name. An empty list means OpenSSL's defaults.
 pub fn offered(policy: &Policy) -> (TlsVersion, Vec<&str>) {
-    let of_aws = Some(policy.name.as_str()).filter(|name| SECURITY_POLICIES.contains(name));
-    let reference = policy.attribute(Policy::REFERENCE).or(of_aws);
+    let predefined = Some(policy.name.as_str()).filter(|name| SECURITY_POLICIES.contains(name));
+    let reference = policy.attribute(Policy::REFERENCE).or(predefined);
     let all = || [OF_2017.as_slice(), OLDER.as_slice()].concat();
     match reference {
         Some("ELBSecurityPolicy-TLS-1-1-2017-01") => (TlsVersion::V1_1, all()),
-        // A name that nobody knows opens nothing.
+        // An unknown policy name gets the strictest settings.
         Some(name) if name == SECURITY_POLICIES[0] || !SECURITY_POLICIES.contains(&name) => {
             (TlsVersion::V1_2, OF_2017.to_vec())
         }
         Some(_) => (TlsVersion::V1_0, all()),
         None => {
-            let is_on = |name| policy.attribute(name) == Some("true");
-            let oldest = match (is_on("Protocol-TLSv1"), is_on("Protocol-TLSv1.1")) {
+            let is_enabled = |name| policy.attribute(name) == Some("true");
+            let oldest = match (is_enabled("Protocol-TLSv1"), is_enabled("Protocol-TLSv1.1")) {
                 (true, _) => TlsVersion::V1_0,
                 (false, true) => TlsVersion::V1_1,
                 (false, false) => TlsVersion::V1_2,
             };
-            let wanted = policy.attributes.iter();
-            let wanted = wanted.filter(|attribute| attribute.value == "true");
-            let wanted = wanted.map(|attribute| attribute.name.as_str());
-            (oldest, wanted.filter(|name| is_cipher(name)).collect())
+            let enabled = policy.attributes.iter();
+            let enabled = enabled.filter(|attribute| attribute.value == "true");
+            let enabled = enabled.map(|attribute| attribute.name.as_str());
+            (oldest, enabled.filter(|name| is_cipher(name)).collect())
         }
     }
 }
@@ -91,7 +93,7 @@ pub fn offered(policy: &Policy) -> (TlsVersion, Vec<&str>) {
 fn is_cipher(name: &str) -> bool {
     let is_other = ["Protocol-", "Server-"]
         .iter()
-        .any(|word| name.starts_with(word));
+        .any(|prefix| name.starts_with(prefix));
     let allowed = |c: char| c.is_ascii_alphanumeric() || c == '-';
     !is_other && !name.is_empty() && !name.starts_with('-') && name.chars().all(allowed)
 }
@@ -121,38 +123,38 @@ mod tests {
     }
 
     fn of(balancers: &[&LoadBalancer]) -> (TlsVersion, Option<String>) {
-        let at = balancers.iter().map(|item| (*item, &item.listeners[0]));
-        (min_version(at.clone()), ciphers(at))
+        let listeners = balancers.iter().map(|item| (*item, &item.listeners[0]));
+        (min_version(listeners.clone()), ciphers(listeners))
     }
 
     #[test]
     fn policies_choose_versions_and_ciphers() {
         let reference = "Reference-Security-Policy";
         let strict = listener("mine", &[(reference, "ELBSecurityPolicy-TLS-1-2-2017-01")]);
-        let (version, chosen) = of(&[&strict]);
+        let (version, cipher_string) = of(&[&strict]);
         assert_eq!(version, TlsVersion::V1_2);
-        assert_eq!(chosen.unwrap(), OF_2017.join(":"));
+        assert_eq!(cipher_string.unwrap(), OF_2017.join(":"));
         let old = listener("ELBSecurityPolicy-2016-08", &[]);
-        let (version, chosen) = of(&[&old]);
+        let (version, cipher_string) = of(&[&old]);
         assert_eq!(version, TlsVersion::V1_0);
-        assert!(chosen.unwrap().ends_with("AES256-SHA:@SECLEVEL=0"));
-        // Where two share a port, what both allow.
+        assert!(cipher_string.unwrap().ends_with("AES256-SHA:@SECLEVEL=0"));
+        // Listeners that share a port get the intersection of their policies.
         assert_eq!(of(&[&old, &strict]).0, TlsVersion::V1_2);
-        let own = [
+        let custom = [
             ("Protocol-TLSv1.2", "true"),
             ("AES128-SHA256", "true"),
             ("AES256-SHA", "false"),
             ("Server-Defined-Cipher-Order", "true"),
             ("a b", "true"),
         ];
-        let own = listener("own", &own);
+        let custom = listener("own", &custom);
         assert_eq!(
-            of(&[&own]),
+            of(&[&custom]),
             (TlsVersion::V1_2, Some("AES128-SHA256".into()))
         );
-        assert_eq!(of(&[&old, &own]).1.as_deref(), Some("AES128-SHA256"));
+        assert_eq!(of(&[&old, &custom]).1.as_deref(), Some("AES128-SHA256"));
         assert_eq!(of(&[&listener("none", &[])]).1, None);
-        // Where nobody chooses, and where a stored spec names what AWS does not have, nothing old is allowed.
+        // Without a policy, or with an unknown policy in a stored spec, legacy versions and ciphers are disabled.
         let mut bare = listener("none", &[]);
         bare.policies.clear();
         for secure in [

@@ -1,7 +1,8 @@
-//! From load balancers to frontends and backends.
+//! Expands ELB load balancers into frontends and backends.
 //!
-//! Each port is one frontend. Load balancers that read requests may share one: the host that a request names tells whose it
-//! is, and the first of them gets what names none. Each listener has a backend of its own, since stickiness is its own.
+//! Each port becomes one frontend. HTTP or HTTPS load balancers can share a port: requests are routed by host, and the
+//! first load balancer is the default. Each listener gets its own backend, because stickiness is configured per
+//! listener.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,70 +21,72 @@ use hafleet_model::spec::{
 use super::ciphers::{ciphers, min_version};
 use super::log_format;
 
-/// EC2 takes so many values for one filter.
+/// The maximum number of values in one EC2 filter.
 const MAX_IDS: usize = 200;
 
-/// `spec` with the frontends and backends of its load balancers, behind its own.
+/// Returns `spec` with the frontends and backends of its load balancers appended.
 pub fn expanded(spec: &Spec) -> Cow<'_, Spec> {
     if spec.load_balancers.is_empty() || spec.haproxy_cfg.is_some() {
         return Cow::Borrowed(spec);
     }
-    let mut whole = spec.clone();
-    expand(&mut whole);
-    Cow::Owned(whole)
+    let mut expanded_spec = spec.clone();
+    expand(&mut expanded_spec);
+    Cow::Owned(expanded_spec)
 }
 
-/// Whether the frontends and backends of load balancers go with those that `loaded` has, which is valid without them.
+/// Checks that the generated frontends and backends conflict neither with each other nor with the rest of `loaded`,
+/// which must already be valid.
 ///
 /// # Errors
-/// What two of them cannot both have.
+/// Returns a diagnostic for each conflict.
 pub fn examine(loaded: &LoadedSpec) -> Result<(), Findings> {
     if loaded.spec.load_balancers.is_empty() {
         return Ok(());
     }
-    let mut whole = loaded.spec.clone();
-    let mut findings = expand(&mut whole);
-    findings.extend(collisions(&whole).into_iter().map(|finding| Finding {
+    let mut expanded_spec = loaded.spec.clone();
+    let mut diagnostics = expand(&mut expanded_spec);
+    diagnostics.extend(collisions(&expanded_spec).into_iter().map(|diagnostic| Finding {
         path: "load_balancers".to_owned(),
-        ..finding
+        ..diagnostic
     }));
-    if findings.is_empty() {
+    if diagnostics.is_empty() {
         return Ok(());
     }
-    let located = findings.into_iter().map(|finding| loaded.locate(finding));
+    let located = diagnostics.into_iter().map(|diagnostic| loaded.locate(diagnostic));
     Err(Findings::truncated(located))
 }
 
-/// Adds the frontends and backends of the load balancers to `spec`. What cannot be had is left out, and told.
+/// Adds the frontends and backends of the load balancers to `spec`. Conflicting listeners are skipped and returned as
+/// diagnostics.
 fn expand(spec: &mut Spec) -> Vec<Finding> {
-    let mut findings = Vec::new();
+    let mut diagnostics = Vec::new();
     let mut ports: BTreeMap<u16, Vec<Place>> = BTreeMap::new();
-    for (at, balancer) in spec.load_balancers.iter().enumerate() {
-        for (index, listener) in balancer.listeners.iter().enumerate() {
-            let place = Place { at, index };
+    for (balancer_index, balancer) in spec.load_balancers.iter().enumerate() {
+        for (listener_index, listener) in balancer.listeners.iter().enumerate() {
+            let position = Place { at: balancer_index, index: listener_index };
             let others = ports.entry(listener.port).or_default();
-            match place.fault(spec, others) {
-                Some(fault) => findings.push(Finding::new(format!("{}.port", place.path()), fault)),
-                None => others.push(place),
+            match position.fault(spec, others) {
+                Some(conflict) => diagnostics.push(Finding::new(format!("{}.port", position.path()), conflict)),
+                None => others.push(position),
             }
         }
     }
-    let made: Vec<_> = ports
+    let sections: Vec<_> = ports
         .iter()
-        .filter(|(_, places)| !places.is_empty())
-        .map(|(port, places)| {
-            let backends = places.iter().map(|place| backend(spec, *place));
-            (frontend(spec, *port, places), backends.collect::<Vec<_>>())
+        .filter(|(_, positions)| !positions.is_empty())
+        .map(|(port, positions)| {
+            let backends = positions.iter().map(|position| backend(spec, *position));
+            (frontend(spec, *port, positions), backends.collect::<Vec<_>>())
         })
         .collect();
-    for (frontend, backends) in made {
+    for (frontend, backends) in sections {
         spec.frontends.push(frontend);
         spec.backends.extend(backends);
     }
-    findings
+    diagnostics
 }
 
-/// Where a listener stands in the spec.
+/// The position of a listener in the spec.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Place {
     at: usize,
@@ -100,20 +103,20 @@ impl Place {
         (balancer, &balancer.listeners[self.index])
     }
 
-    /// Why it cannot listen beside `others`, which have the same port.
+    /// Returns the reason why this listener cannot share its port with `others`, if any.
     fn fault(self, spec: &Spec, others: &[Self]) -> Option<String> {
         let (balancer, listener) = self.of(spec);
-        let (first, theirs) = others.first()?.of(spec);
+        let (first, first_listener) = others.first()?.of(spec);
         let port = listener.port;
         if first.name == balancer.name {
             return Some(format!("port {port} has a listener already"));
         }
-        let is_shared = listener.protocol.is_http() && theirs.protocol == listener.protocol;
+        let is_shared = listener.protocol.is_http() && first_listener.protocol == listener.protocol;
         if !is_shared {
             return Some(format!(
                 "port {port} is taken by load balancer {}, for {}: only load balancers that read requests, all with TLS or all without, can share a port; take another one",
                 first.name,
-                theirs.protocol.as_str()
+                first_listener.protocol.as_str()
             ));
         }
         let has_name = !balancer.hosts.is_empty() || balancer.dns_name(spec).is_some();
@@ -130,8 +133,8 @@ fn seconds(seconds: u16) -> TimeSpan {
     TimeSpan::from_secs(u32::from(seconds))
 }
 
-fn frontend(spec: &Spec, port: u16, places: &[Place]) -> Frontend {
-    let listeners = || places.iter().map(|place| place.of(spec));
+fn frontend(spec: &Spec, port: u16, positions: &[Place]) -> Frontend {
+    let listeners = || positions.iter().map(|position| position.of(spec));
     let protocol = listeners()
         .next()
         .map_or(Protocol::Http, |(_, listener)| listener.protocol);
@@ -155,16 +158,16 @@ fn frontend(spec: &Spec, port: u16, places: &[Place]) -> Frontend {
             client_header: None,
         }
     });
-    let backend_of =
+    let backend_name =
         |(balancer, listener): (&LoadBalancer, &Listener)| balancer.backend(listener.port);
     let mut routes = Vec::new();
-    if places.len() > 1 {
+    if positions.len() > 1 {
         for (balancer, listener) in listeners() {
             let name = balancer.dns_name(spec);
             let hosts = balancer.hosts.iter().cloned().chain(name);
             routes.extend(hosts.map(|host| Route {
                 host: Some(host),
-                backend: backend_of((balancer, listener)),
+                backend: backend_name((balancer, listener)),
                 ..Route::default()
             }));
         }
@@ -200,14 +203,14 @@ fn frontend(spec: &Spec, port: u16, places: &[Place]) -> Frontend {
             ..Timeouts::default()
         },
         routes,
-        default_backend: listeners().next().map(backend_of),
+        default_backend: listeners().next().map(backend_name),
         raw,
         ..Frontend::new(format!("elb-{port}"), mode)
     }
 }
 
-fn backend(spec: &Spec, place: Place) -> Backend {
-    let (balancer, listener) = place.of(spec);
+fn backend(spec: &Spec, position: Place) -> Backend {
+    let (balancer, listener) = position.of(spec);
     let protocol = listener.instance_protocol();
     let is_http = listener.protocol.is_http();
     let tls = protocol.is_tls().then_some(ServerTls {
@@ -216,10 +219,10 @@ fn backend(spec: &Spec, place: Place) -> Backend {
         server_name: None,
     });
     let mut instance_policies = balancer.instance_policies.iter();
-    let of_port = instance_policies.find(|of| of.instance_port == listener.instance_port);
-    let named = of_port.into_iter().flat_map(|of| &of.policies);
-    let mut named = named.filter_map(|name| balancer.policy(name));
-    let send_proxy = named.any(|policy| {
+    let port_policies = instance_policies.find(|entry| entry.instance_port == listener.instance_port);
+    let policies = port_policies.into_iter().flat_map(|entry| &entry.policies);
+    let mut policies = policies.filter_map(|name| balancer.policy(name));
+    let send_proxy = policies.any(|policy| {
         policy.policy_type == Policy::PROXY_PROTOCOL
             && policy.attribute("ProxyProtocol") != Some("false")
     });
@@ -242,9 +245,9 @@ fn backend(spec: &Spec, place: Place) -> Backend {
             Some(Instance::Ec2(id)) => ids.push(id.to_owned()),
             Some(Instance::Address(address)) => servers.push(Arc::new(server(instance, address))),
             Some(Instance::Named(name)) => {
-                let mut known = spec.backends.iter().flat_map(|backend| &backend.servers);
-                let known = known.find(|known| known.name == name);
-                servers.extend(known.map(|known| Arc::new(server(name, &known.address))));
+                let mut existing = spec.backends.iter().flat_map(|backend| &backend.servers);
+                let existing = existing.find(|existing| existing.name == name);
+                servers.extend(existing.map(|existing| Arc::new(server(name, &existing.address))));
             }
             None => {}
         }
@@ -254,7 +257,7 @@ fn backend(spec: &Spec, place: Place) -> Backend {
             port: Some(listener.instance_port),
             ..source
         };
-        // Of two that find an instance the first counts.
+        // If two sources find the same instance, the first wins, so the zero-weight source comes first.
         let without_weight = (!balancer.except_subnets.is_empty()).then(|| {
             let subnets = ("subnet-id".to_owned(), balancer.except_subnets.clone());
             Ec2Source {
@@ -311,7 +314,7 @@ fn backend(spec: &Spec, place: Place) -> Backend {
             fall: check.unhealthy_threshold,
             slow_start: None,
             port: Some(port).filter(|port| *port != listener.instance_port),
-            // Said only where the listener would have it otherwise.
+            // Set only if it differs from what the check would inherit from the server.
             tls: (protocol.is_tls() != (tls.is_some() && port == listener.instance_port))
                 .then_some(protocol.is_tls()),
         }),
@@ -338,12 +341,12 @@ fn backend(spec: &Spec, place: Place) -> Backend {
     }
 }
 
-/// How clients are kept on their instance: by a cookie of HAProxy's, or by lines that use one of the application. Where no
-/// requests are read there is none, whatever the policies say.
+/// Returns the sticky session settings: either a cookie that HAProxy inserts, or directives that use an application
+/// cookie. TCP and SSL listeners ignore stickiness policies.
 fn stickiness(balancer: &LoadBalancer, listener: &Listener) -> (Option<Cookie>, Vec<String>) {
-    let named = listener.policies.iter();
-    let mut named = named.filter_map(|name| balancer.policy(name));
-    let sticky = named.find(|policy| {
+    let policies = listener.policies.iter();
+    let mut policies = policies.filter_map(|name| balancer.policy(name));
+    let sticky = policies.find(|policy| {
         [Policy::LB_COOKIE, Policy::APP_COOKIE].contains(&policy.policy_type.as_str())
     });
     match sticky.filter(|_| listener.protocol.is_http()) {

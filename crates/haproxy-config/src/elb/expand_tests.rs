@@ -17,17 +17,17 @@ load_balancers:
 ";
 
 fn whole(text: &str) -> Spec {
-    let loaded = load(text).unwrap_or_else(|findings| panic!("{findings}"));
+    let loaded = load(text).unwrap_or_else(|diagnostics| panic!("{diagnostics}"));
     expanded(&loaded.spec).into_owned()
 }
 
 fn fault(text: &str) -> String {
-    let examined = load(text).and_then(|loaded| examine(&loaded));
-    examined.unwrap_err().to_string()
+    let result = load(text).and_then(|loaded| examine(&loaded));
+    result.unwrap_err().to_string()
 }
 
 #[test]
-fn load_balancers_that_share_a_port_are_told_apart_by_host() {
+fn shared_port_routes_by_host() {
     let spec = whole(TWO);
     let names: Vec<_> = spec
         .frontends
@@ -40,18 +40,18 @@ fn load_balancers_that_share_a_port_are_told_apart_by_host() {
     let routes: Vec<_> = routes
         .map(|route| (route.host.as_deref().unwrap(), route.backend.as_str()))
         .collect();
-    let wanted = [
+    let expected = [
         ("shop.lb.example.com", "elb-Shop-80"),
         ("www.example.com", "elb-blog-80"),
         ("blog.lb.example.com", "elb-blog-80"),
     ];
-    assert_eq!(routes, wanted);
+    assert_eq!(routes, expected);
     assert_eq!(web.default_backend.as_deref(), Some("elb-Shop-80"));
     assert_eq!(spec.frontends[1].routes, []);
 }
 
 #[test]
-fn instances_are_of_ec2_or_servers_that_are_known() {
+fn instances_become_ec2_sources_or_static_servers() {
     let spec = whole(TWO);
     let backend = &spec.backends[1];
     let servers = backend.servers.iter();
@@ -74,8 +74,8 @@ fn instances_are_of_ec2_or_servers_that_are_known() {
 }
 
 #[test]
-fn what_cannot_listen_beside_others_is_refused_where_it_is_written() {
-    for (from, to, words) in [
+fn invalid_load_balancers_are_rejected_with_their_path() {
+    for (from, to, expected) in [
         (
             "{port: 80, instance_port: 8081",
             "{port: 5432, instance_port: 8081",
@@ -103,17 +103,17 @@ fn what_cannot_listen_beside_others_is_refused_where_it_is_written() {
         ("web1, 192", "'web 1', 192", "is no instance"),
     ] {
         let text = TWO.replace(from, to).replace("'*.lb.", "'lb.");
-        let found = fault(&text);
-        assert!(found.contains(words), "{found}");
-        assert!(found.contains("load_balancers["), "{found}");
+        let error = fault(&text);
+        assert!(error.contains(expected), "{error}");
+        assert!(error.contains("load_balancers["), "{error}");
     }
-    let own = "frontends: [{name: web, binds: [{port: 80}], default_backend: app}]\nbackends:";
-    let found = fault(&TWO.replace("backends:", own));
-    assert!(found.contains("port 80"), "{found}");
+    let with_frontend = "frontends: [{name: web, binds: [{port: 80}], default_backend: app}]\nbackends:";
+    let error = fault(&TWO.replace("backends:", with_frontend));
+    assert!(error.contains("port 80"), "{error}");
 }
 
 #[test]
-fn instances_in_subnets_that_are_taken_out_are_found_first_and_without_weight() {
+fn excluded_subnets_get_a_leading_zero_weight_source() {
     let text = TWO.replace(
         "  instances:",
         "  auto_scaling_group: web\n  except_subnets: [subnet-1]\n  instances:",
@@ -131,7 +131,7 @@ fn instances_in_subnets_that_are_taken_out_are_found_first_and_without_weight() 
 }
 
 #[test]
-fn health_checks_speak_the_protocol_of_their_target() {
+fn health_checks_use_target_protocol() {
     let tls = |listener: &str, target: &str| {
         let spec = whole(&format!(
             "version: 1\nload_balancers:\n- name: shop\n  listeners: [{{port: 81, {listener}}}]\n  health_check: {{target: '{target}', interval: 30, timeout: 5, unhealthy_threshold: 2, healthy_threshold: 10}}\n"
@@ -139,13 +139,13 @@ fn health_checks_speak_the_protocol_of_their_target() {
         let check = spec.backends[0].health_check.clone().unwrap();
         (check.check_type == HealthCheckType::Http, check.tls)
     };
-    let passed = "protocol: tcp, instance_port: 443";
-    assert_eq!(tls(passed, "HTTPS:443/up"), (true, Some(true)));
-    assert_eq!(tls(passed, "SSL:443"), (false, Some(true)));
-    assert_eq!(tls(passed, "TCP:443"), (false, None));
-    let served = "protocol: http, instance_protocol: https, instance_port: 443";
-    assert_eq!(tls(served, "HTTPS:443/up"), (true, None));
-    assert_eq!(tls(served, "TCP:443"), (false, Some(false)));
-    assert_eq!(tls(served, "HTTPS:444/up"), (true, Some(true)));
-    assert_eq!(tls(served, "HTTP:80/up"), (true, None));
+    let passthrough = "protocol: tcp, instance_port: 443";
+    assert_eq!(tls(passthrough, "HTTPS:443/up"), (true, Some(true)));
+    assert_eq!(tls(passthrough, "SSL:443"), (false, Some(true)));
+    assert_eq!(tls(passthrough, "TCP:443"), (false, None));
+    let https_backend = "protocol: http, instance_protocol: https, instance_port: 443";
+    assert_eq!(tls(https_backend, "HTTPS:443/up"), (true, None));
+    assert_eq!(tls(https_backend, "TCP:443"), (false, Some(false)));
+    assert_eq!(tls(https_backend, "HTTPS:444/up"), (true, Some(true)));
+    assert_eq!(tls(https_backend, "HTTP:80/up"), (true, None));
 }

@@ -1,5 +1,8 @@
-//! Instances of load balancers. Programs name them, so where they are is judged as it is for what sources find. The spec does not
-//! say who wrote them: an address stays that people may have written, unless no program may name it at all.
+//! Selects the ELB instances that become servers.
+//!
+//! API clients register instances, so their addresses get the same checks as discovered servers. The spec does not
+//! record who added an instance. An address that a user could have written, such as a loopback address, is therefore
+//! reported but kept. Forbidden addresses are always removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -13,34 +16,33 @@ use hafleet_model::{AgentPorts, Endpoints, Reach, Spec};
 
 use super::expand::expanded;
 
-/// What a node knows of places, besides spec and endpoints.
+/// The node's information for checking instance addresses, in addition to the spec and endpoints.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Known {
-    /// Where agents of the fleet listen.
+    /// The addresses on which the fleet's agents listen.
     pub agents: AgentPorts,
-    /// The address of each host name that was looked up; none of one that nobody knows.
+    /// The result of each completed DNS lookup, with `None` for a name that does not resolve.
     pub names: BTreeMap<String, Option<IpAddr>>,
 }
 
-/// An instance that is not where a program may have it.
+/// An instance whose address an API client may not register.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Misplaced {
     /// The load balancer's name.
     pub balancer: String,
-    /// The instance, as the load balancer names it.
+    /// The instance, as listed in the load balancer.
     pub instance: String,
-    /// What is wrong with its place.
     pub fault: PlaceFault,
 }
 
-/// What is wrong with the place of an instance.
+/// The reason why an instance's address is not allowed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PlaceFault {
-    /// No program may name it.
+    /// The address is always forbidden, for the given reason.
     Closed(String),
-    /// It is on loopback, where no backend has a server at this address and port.
+    /// The address is on loopback, and no backend has a server with the same address and port.
     Loopback(SocketAddr),
-    /// Nobody knows the address of its host name.
+    /// The host name does not resolve.
     Unknown,
 }
 
@@ -49,19 +51,19 @@ impl fmt::Display for Misplaced {
         let Self {
             balancer,
             instance,
-            fault,
+            fault: error,
         } = self;
-        write!(f, "instance {instance} of {balancer}: {fault}")
+        write!(f, "instance {instance} of {balancer}: {error}")
     }
 }
 
 impl fmt::Display for PlaceFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Closed(why) => f.write_str(why),
-            Self::Loopback(place) => write!(
+            Self::Closed(reason) => f.write_str(reason),
+            Self::Loopback(address) => write!(
                 f,
-                "{place} is on each load balancer's own machine: give another address, or write a server at this address and port into a backend first"
+                "{address} is on each load balancer's own machine: give another address, or write a server at this address and port into a backend first"
             ),
             Self::Unknown => f.write_str(
                 "no node finds an address for its name: correct the name, or what DNS says",
@@ -70,76 +72,75 @@ impl fmt::Display for PlaceFault {
     }
 }
 
-/// The host names that instances have, which nodes look up.
+/// Returns the instance host names that nodes must resolve.
 pub fn host_names(spec: &Spec) -> BTreeSet<String> {
-    let whole = expanded(spec);
+    let expanded_spec = expanded(spec);
     let listeners = listeners(spec);
-    let backends = whole.backends.iter();
+    let backends = expanded_spec.backends.iter();
     let backends = backends.filter(|backend| listeners.contains_key(&backend.name));
     let servers = backends.flat_map(|backend| &backend.servers);
     let named = servers.filter(|server| is_named(server));
     named.map(|server| server.address.clone()).collect()
 }
 
-/// The instances of `spec` that are not where a program may have them.
-pub fn misplaced(spec: &Spec, endpoints: &Endpoints, known: &Known) -> Vec<Misplaced> {
+/// Returns the instances in `spec` whose addresses an API client may not register.
+pub fn misplaced(spec: &Spec, endpoints: &Endpoints, context: &Known) -> Vec<Misplaced> {
     if spec.load_balancers.is_empty() || spec.haproxy_cfg.is_some() {
         return Vec::new();
     }
-    let whole = registered(spec, endpoints, None, &known.agents);
-    let (listeners, written) = (listeners(spec), written(spec, endpoints));
-    let mut all = Vec::new();
-    for backend in &whole.backends {
+    let effective = registered(spec, endpoints, None, &context.agents);
+    let (listeners, backend_addresses) = (listeners(spec), written(spec, endpoints));
+    let mut instances = Vec::new();
+    for backend in &effective.backends {
         let Some((balancer, _)) = listeners.get(&backend.name) else {
             continue;
         };
         for server in &backend.servers {
-            let Some(fault) = fault(backend, server, known, &written) else {
+            let Some(error) = fault(backend, server, context, &backend_addresses) else {
                 continue;
             };
-            let misplaced = Misplaced {
+            let instance = Misplaced {
                 balancer: balancer.name.clone(),
                 instance: server.name.clone(),
-                fault,
+                fault: error,
             };
-            if !all.contains(&misplaced) {
-                all.push(misplaced);
+            if !instances.contains(&instance) {
+                instances.push(instance);
             }
         }
     }
-    all
+    instances
 }
 
-/// The spec that a node in `zone` renders: `spec` with its load balancers as frontends and backends, and with the services and
-/// servers that were found ([`effective_spec`]). Instances that programs may not name are left out, by what is [`Known`] of their
-/// places.
-pub fn compose(spec: &Spec, endpoints: &Endpoints, zone: Option<&str>, known: &Known) -> Spec {
-    let mut whole = registered(spec, endpoints, zone, &known.agents);
-    admit(spec, endpoints, known, &mut whole);
-    whole
+/// Builds the spec that a node in `zone` renders. Load balancers become frontends and backends, discovered services and
+/// servers are added ([`effective_spec`]), and instances with forbidden addresses are removed.
+pub fn compose(spec: &Spec, endpoints: &Endpoints, zone: Option<&str>, context: &Known) -> Spec {
+    let mut effective = registered(spec, endpoints, zone, &context.agents);
+    admit(spec, endpoints, context, &mut effective);
+    effective
 }
 
-/// The same with all instances.
+/// Builds the same spec as [`compose`], without checking instance addresses.
 fn registered(spec: &Spec, endpoints: &Endpoints, zone: Option<&str>, agents: &AgentPorts) -> Spec {
-    let mut whole = effective_spec(expanded(spec).into_owned(), endpoints, zone, agents);
+    let mut effective = effective_spec(expanded(spec).into_owned(), endpoints, zone, agents);
     let listeners = listeners(spec);
-    for backend in &mut whole.backends {
+    for backend in &mut effective.backends {
         if let Some((balancer, listener)) = listeners.get(&backend.name) {
             register(backend, balancer, listener.instance_port, endpoints);
         }
     }
-    whole
+    effective
 }
 
-/// Has `backend` have the instances of `balancer` and no others: one that was taken out goes at once, whatever discovery still
-/// says, and one may be a server that a source has found for another backend.
+/// Makes the servers of `backend` match the instances of `balancer`. A deregistered instance is removed immediately,
+/// even if discovery still reports it. An instance may also name a server that was discovered for another backend.
 fn register(backend: &mut Backend, balancer: &LoadBalancer, port: u16, endpoints: &Endpoints) {
-    let found = endpoints.of(&backend.name).iter();
-    let out = found.filter(|endpoint| balancer.leaves_out(endpoint));
-    let out: BTreeSet<_> = out.map(|endpoint| endpoint.name.as_str()).collect();
+    let discovered = endpoints.of(&backend.name).iter();
+    let excluded = discovered.filter(|endpoint| balancer.leaves_out(endpoint));
+    let excluded: BTreeSet<_> = excluded.map(|endpoint| endpoint.name.as_str()).collect();
     backend
         .servers
-        .retain(|server| !out.contains(server.name.as_str()));
+        .retain(|server| !excluded.contains(server.name.as_str()));
     if balancer.auto_scaling_group.is_none() {
         let servers = &mut backend.servers;
         servers.retain(|server| balancer.instances.contains(&server.name));
@@ -151,9 +152,9 @@ fn register(backend: &mut Backend, balancer: &LoadBalancer, port: u16, endpoints
         if backend.servers.iter().any(|server| server.name == name) {
             continue;
         }
-        let mut found = endpoints.backends.values().flatten();
-        let found = found.find(|endpoint| endpoint.name == name);
-        if let Some(endpoint) = found.filter(|endpoint| !balancer.leaves_out(endpoint)) {
+        let mut discovered = endpoints.backends.values().flatten();
+        let discovered = discovered.find(|endpoint| endpoint.name == name);
+        if let Some(endpoint) = discovered.filter(|endpoint| !balancer.leaves_out(endpoint)) {
             let endpoint = Endpoint {
                 port,
                 ..endpoint.clone()
@@ -164,30 +165,31 @@ fn register(backend: &mut Backend, balancer: &LoadBalancer, port: u16, endpoints
     }
 }
 
-/// Leaves in `whole`, which `spec` became, the instances that HAProxy may have, host names with their addresses.
-fn admit(spec: &Spec, endpoints: &Endpoints, known: &Known, whole: &mut Spec) {
+/// Removes the disallowed instances from `effective`, the expansion of `spec`, and replaces host names with their
+/// addresses.
+fn admit(spec: &Spec, endpoints: &Endpoints, context: &Known, effective: &mut Spec) {
     if spec.load_balancers.is_empty() || spec.haproxy_cfg.is_some() {
         return;
     }
-    let (listeners, written) = (listeners(spec), written(spec, endpoints));
-    for backend in &mut whole.backends {
+    let (listeners, backend_addresses) = (listeners(spec), written(spec, endpoints));
+    for backend in &mut effective.backends {
         if !listeners.contains_key(&backend.name) {
             continue;
         }
         let servers = std::mem::take(&mut backend.servers);
         let admitted = servers.into_iter().filter_map(|server| {
-            match fault(backend, &server, known, &written) {
+            match fault(backend, &server, context, &backend_addresses) {
                 None => {}
                 Some(PlaceFault::Loopback(_)) if !is_named(&server) => {}
                 Some(_) => return None,
             }
-            match known.names.get(&server.address) {
+            match context.names.get(&server.address) {
                 _ if !is_named(&server) => Some(server),
                 Some(Some(address)) => Some(Arc::new(Server {
                     address: address.to_string(),
                     ..(*server).clone()
                 })),
-                // It is being looked up.
+                // The DNS lookup has not completed yet.
                 _ => None,
             }
         });
@@ -195,7 +197,7 @@ fn admit(spec: &Spec, endpoints: &Endpoints, known: &Known, whole: &mut Spec) {
     }
 }
 
-/// The listeners by the names of their backends.
+/// Returns the listeners, keyed by the name of their backend.
 fn listeners(spec: &Spec) -> BTreeMap<String, (&LoadBalancer, &Listener)> {
     let balancers = spec.load_balancers.iter();
     let listeners = balancers.flat_map(|balancer| {
@@ -205,42 +207,42 @@ fn listeners(spec: &Spec) -> BTreeMap<String, (&LoadBalancer, &Listener)> {
     listeners.collect()
 }
 
-/// Where the backends that people wrote have servers.
+/// Returns the addresses of the static and discovered servers of the spec's own backends.
 fn written(spec: &Spec, endpoints: &Endpoints) -> BTreeSet<SocketAddr> {
-    let own = spec.backends.iter().flat_map(|backend| &backend.servers);
-    let own =
-        own.filter_map(|server| Some(SocketAddr::new(server.address.parse().ok()?, server.port)));
-    let found = spec.backends.iter();
-    let found = found.flat_map(|backend| endpoints.of(&backend.name));
-    own.chain(found.map(Endpoint::place)).collect()
+    let configured = spec.backends.iter().flat_map(|backend| &backend.servers);
+    let configured =
+        configured.filter_map(|server| Some(SocketAddr::new(server.address.parse().ok()?, server.port)));
+    let discovered = spec.backends.iter();
+    let discovered = discovered.flat_map(|backend| endpoints.of(&backend.name));
+    configured.chain(discovered.map(Endpoint::place)).collect()
 }
 
-/// Whether a server has a host name, and no address or UNIX socket.
+/// Returns whether `server` has a host name instead of an IP address or Unix socket.
 fn is_named(server: &Server) -> bool {
     server.address.parse::<IpAddr>().is_err() && server.socket().is_none()
 }
 
-/// What is wrong with the place of `server`, or with the port at which `backend` has it checked.
+/// Checks the address of `server`, with both its traffic port and its health check port.
 fn fault(
     backend: &Backend,
     server: &Server,
-    known: &Known,
-    written: &BTreeSet<SocketAddr>,
+    context: &Known,
+    backend_addresses: &BTreeSet<SocketAddr>,
 ) -> Option<PlaceFault> {
     let address = match server.address.parse() {
         Ok(address) => address,
-        Err(_) => match known.names.get(&server.address)? {
+        Err(_) => match context.names.get(&server.address)? {
             Some(address) => *address,
             None => return Some(PlaceFault::Unknown),
         },
     };
-    let check = backend.health_check.as_ref().and_then(|check| check.port);
+    let check_port = backend.health_check.as_ref().and_then(|check_port| check_port.port);
     let mut loopback = None;
-    for port in [server.port].into_iter().chain(check) {
-        let place = SocketAddr::new(address, port);
-        match known.agents.judge(place) {
-            Reach::Closed(why) => return Some(PlaceFault::Closed(why)),
-            Reach::Loopback if !written.contains(&place) => loopback = Some(place),
+    for port in [server.port].into_iter().chain(check_port) {
+        let socket_address = SocketAddr::new(address, port);
+        match context.agents.judge(socket_address) {
+            Reach::Closed(reason) => return Some(PlaceFault::Closed(reason)),
+            Reach::Loopback if !backend_addresses.contains(&socket_address) => loopback = Some(socket_address),
             Reach::Loopback | Reach::Open => {}
         }
     }

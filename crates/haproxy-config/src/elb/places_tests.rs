@@ -33,31 +33,31 @@ fn known() -> Known {
     }
 }
 
-/// Where HAProxy has the instance, and what is told of it.
+/// Returns the instance's rendered address and its error message, which is empty if the instance is valid.
 fn placed(instance: &str, port: u16) -> (Option<String>, String) {
     let (spec, endpoints) = (spec(instance, port), Endpoints::default());
-    let whole = compose(&spec, &endpoints, None, &known());
-    let server = whole.backends.last().unwrap().servers.first();
-    let told = misplaced(&spec, &endpoints, &known());
+    let effective = compose(&spec, &endpoints, None, &known());
+    let server = effective.backends.last().unwrap().servers.first();
+    let errors = misplaced(&spec, &endpoints, &known());
     (
         server.map(|server| server.address.clone()),
-        told.first().map(ToString::to_string).unwrap_or_default(),
+        errors.first().map(ToString::to_string).unwrap_or_default(),
     )
 }
 
 #[test]
-fn instances_are_where_applications_are() {
-    let fine = |address: &str| (Some(address.to_owned()), String::new());
-    assert_eq!(placed("192.0.2.7", 6666), fine("192.0.2.7"));
-    assert_eq!(placed("192.0.2.11", 8080), fine("192.0.2.11"));
-    assert_eq!(placed("app.example.com", 80), fine("192.0.2.7"));
-    // A backend has it at that port.
-    assert_eq!(placed("127.0.0.21", 9000), fine("127.0.0.21"));
-    assert_eq!(placed("web1", 9000), fine("127.0.0.21"));
+fn application_addresses_are_allowed() {
+    let allowed = |address: &str| (Some(address.to_owned()), String::new());
+    assert_eq!(placed("192.0.2.7", 6666), allowed("192.0.2.7"));
+    assert_eq!(placed("192.0.2.11", 8080), allowed("192.0.2.11"));
+    assert_eq!(placed("app.example.com", 80), allowed("192.0.2.7"));
+    // Loopback is allowed if a backend has a server with the same address and port.
+    assert_eq!(placed("127.0.0.21", 9000), allowed("127.0.0.21"));
+    assert_eq!(placed("web1", 9000), allowed("127.0.0.21"));
 }
 
 #[test]
-fn none_is_at_the_port_of_an_agent() {
+fn agent_ports_are_forbidden() {
     for instance in [
         "127.0.0.11",
         "192.0.2.11",
@@ -66,51 +66,51 @@ fn none_is_at_the_port_of_an_agent() {
         "here.example.com",
         "127.1",
     ] {
-        let (address, told) = placed(instance, 6666);
+        let (address, error) = placed(instance, 6666);
         assert_eq!(address, None, "{instance}");
-        assert!(told.contains("a port of the agent of lb1"), "{told}");
+        assert!(error.contains("a port of the agent of lb1"), "{error}");
         assert!(
-            told.starts_with(&format!("instance {instance} of shop")),
-            "{told}"
+            error.starts_with(&format!("instance {instance} of shop")),
+            "{error}"
         );
     }
 }
 
 #[test]
-fn checks_lead_no_further_than_clients() {
-    let told = |instance: &str, port: u16, target: &str| {
+fn health_check_port_is_validated() {
+    let error = |instance: &str, port: u16, target: &str| {
         let mut checked = spec(instance, port);
         let mut check = checked.load_balancers[0].check();
         check.target = target.to_owned();
         checked.load_balancers[0].health_check = Some(check);
-        let told = misplaced(&checked, &Endpoints::default(), &known());
-        told.first().map(ToString::to_string).unwrap_or_default()
+        let errors = misplaced(&checked, &Endpoints::default(), &known());
+        errors.first().map(ToString::to_string).unwrap_or_default()
     };
-    assert_eq!(told("192.0.2.11", 80, "HTTP:81/"), "");
-    assert_eq!(told("web1", 9000, "HTTP:9000/"), "");
-    assert!(told("192.0.2.11", 80, "HTTP:6666/").contains("192.0.2.11:6666"));
-    assert!(told("web1", 9000, "HTTP:2375/").contains("127.0.0.21:2375"));
+    assert_eq!(error("192.0.2.11", 80, "HTTP:81/"), "");
+    assert_eq!(error("web1", 9000, "HTTP:9000/"), "");
+    assert!(error("192.0.2.11", 80, "HTTP:6666/").contains("192.0.2.11:6666"));
+    assert!(error("web1", 9000, "HTTP:2375/").contains("127.0.0.21:2375"));
 }
 
 #[test]
-fn loopback_stays_where_it_was_written_and_is_told_and_no_name_leads_there() {
-    let (address, told) = placed("127.0.0.5", 8080);
+fn literal_loopback_is_kept_but_resolved_loopback_is_removed() {
+    let (address, error) = placed("127.0.0.5", 8080);
     assert_eq!(address.as_deref(), Some("127.0.0.5"));
-    assert!(told.contains("127.0.0.5:8080 is on each"), "{told}");
-    // Another port than that of the backend.
+    assert!(error.contains("127.0.0.5:8080 is on each"), "{error}");
+    // The port differs from that of the backend's server.
     assert!(placed("web1", 8080).1.contains("127.0.0.21:8080"));
-    for (name, words) in [
+    for (name, expected) in [
         ("here.example.com", "127.0.0.1:8080 is on each"),
         ("127.1", "127.0.0.1:8080 is on each"),
         ("nobody.example.com", "finds an address"),
     ] {
-        let (address, told) = placed(name, 8080);
-        assert!(address.is_none() && told.contains(words), "{told}");
+        let (address, error) = placed(name, 8080);
+        assert!(address.is_none() && error.contains(expected), "{error}");
     }
 }
 
 #[test]
-fn a_server_that_a_source_has_moved_is_judged_where_it_is() {
+fn discovered_server_is_checked_at_its_current_address() {
     let endpoint = Endpoint {
         name: "web3".into(),
         address: [192, 0, 2, 11].into(),
@@ -123,8 +123,8 @@ fn a_server_that_a_source_has_moved_is_judged_where_it_is() {
         backends: [("app".to_owned(), vec![endpoint])].into(),
         ..Endpoints::default()
     };
-    let whole = compose(&spec("web3", 6666), &endpoints, None, &known());
-    assert!(whole.backends.last().unwrap().servers.is_empty());
+    let effective = compose(&spec("web3", 6666), &endpoints, None, &known());
+    assert!(effective.backends.last().unwrap().servers.is_empty());
     assert_eq!(host_names(&spec("web3", 80)), BTreeSet::new());
     assert_eq!(
         host_names(&spec("a.example", 80)),
@@ -133,17 +133,17 @@ fn a_server_that_a_source_has_moved_is_judged_where_it_is() {
 }
 
 #[test]
-fn a_load_balancer_has_no_instance_that_is_taken_out() {
+fn excluded_instances_are_removed() {
     let text = "version: 1\nload_balancers:\n- {name: shop, listeners: [{port: 80, instance_port: 80}], auto_scaling_group: web, \
                 except_instances: [i-1], except_zones: [b], except_subnets: [subnet-1]}\n";
     let spec = load(text).unwrap().spec;
-    let found = [
+    let discovered = [
         ("i-1", "a", 7),
         ("i-2", "a", 7),
         ("i-3", "b", 7),
         ("i-4", "a", 0),
     ];
-    let servers = found.map(|(name, zone, weight)| Endpoint {
+    let servers = discovered.map(|(name, zone, weight)| Endpoint {
         name: name.into(),
         address: [192, 0, 2, 1].into(),
         port: 8080,
