@@ -30,13 +30,13 @@ pub(super) fn judge(scene: &Scene<'_>) -> Vec<Problem> {
                     subject,
                     nodes: nodes.clone(),
                     since: at(since),
-                    cause: "They hear each other's agents, and not keepalived: the network drops VRRP (IP protocol 112, multicast)"
+                    cause: "Their agents can communicate, but the network drops VRRP (IP protocol 112, multicast)"
                         .to_owned(),
-                    next: "let it through: firewall, security group, switch".to_owned(),
+                    next: "allow VRRP in firewalls, security groups and switches".to_owned(),
                     ..problem(
                         "address-twice",
                         Level::Critical,
-                        format!("{} have {address} at once", named(&nodes)),
+                        format!("{} hold VIP {address} at the same time", named(&nodes)),
                     )
                 });
             }
@@ -64,19 +64,19 @@ fn nowhere(scene: &Scene<'_>, address: IpAddr) -> Problem {
         Some(last) => {
             let id = &last.report.id;
             (
-                format!("{id} had it, is silent, and may have it still"),
+                format!("Its last holder, {id}, is unreachable and may still hold it"),
                 unit,
             )
         }
         None if scene.balancers().any(could_have_it) => {
-            ("keepalived gives it to none of them".to_owned(), unit)
+            ("keepalived has not assigned it to any node".to_owned(), unit)
         }
         None => (
-            "None of them has told of an interface in its network".to_owned(),
+            "No load balancer reports an interface in its subnet".to_owned(),
             "compare `addresses` in the spec with `ip route` on the load balancers",
         ),
     };
-    let sentence = format!("No live load balancer has {address}");
+    let sentence = format!("No live load balancer holds VIP {address}");
     Problem {
         subject,
         cause,

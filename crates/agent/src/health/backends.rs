@@ -58,7 +58,7 @@ impl BackendState<'_> {
                 (2.., Some(node)) if down.len() == 1 => {
                     format!("hafleet node drain {}", node.report.id)
                 }
-                _ => format!("hafleet servers {name}"),
+                _ => format!("hafleet server list {name}"),
             };
             let told = Problem {
                 nodes: ids(&nodes),
@@ -81,7 +81,7 @@ impl BackendState<'_> {
         let is_alone = self.told.len() * 2 <= self.all && self.all > 1;
         let (id, place) = match (is_everywhere, is_alone) {
             (true, _) => ("server-down", "all load balancers".to_owned()),
-            (false, true) => ("lb-differs", format!("{} alone", named(&ids(&nodes)))),
+            (false, true) => ("lb-differs", format!("{} only", named(&ids(&nodes)))),
             (false, false) => ("server-down", named(&ids(&nodes))),
         };
         let left = troubles().map(|trouble| (trouble.up, trouble.wanted)).min();
@@ -93,7 +93,7 @@ impl BackendState<'_> {
         let sentence = format!("{servers} of {name} {are} DOWN on {place} ({up} of {wanted} up)");
         let told = Problem {
             nodes: ids(&nodes),
-            next: format!("hafleet servers {name}"),
+            next: format!("hafleet server list {name}"),
             ..problem(id, Level::Warning, sentence)
         };
         self.with_cause(scene, told, &troubles().collect::<Vec<_>>())
@@ -120,7 +120,7 @@ impl BackendState<'_> {
         });
         if let Some((after, spec)) = change.filter(|(after, _)| *after < SOON_MS) {
             cause = format!(
-                "{cause}. Began {} after spec {}",
+                "{cause}. Started {} after spec {}",
                 span(after),
                 spec.stamp.revision
             );

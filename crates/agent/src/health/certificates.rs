@@ -42,18 +42,18 @@ impl Scene<'_> {
             let (level, sentence, cause) = match end <= self.now_ms {
                 true => (
                     Level::Critical,
-                    format!("Clients are shown a certificate that has ended: {shown}"),
-                    format!("Browsers refuse it. It is served by {}", named(&nodes)),
+                    format!("Serving an expired certificate: {shown}"),
+                    format!("Browsers reject it. Served by {}", named(&nodes)),
                 ),
                 false => (
                     Level::Warning,
                     format!(
-                        "The certificate {shown} ends in {}",
+                        "Certificate {shown} expires in {}",
                         span(end - self.now_ms)
                     ),
                     match kept {
-                        (_, true) => "Then clients refuse it, and the fleet gets no newer one",
-                        (_, false) => "Then clients refuse it, and nobody has replaced it yet",
+                        (_, true) => "Automatic renewal has not succeeded; clients will reject the certificate after it expires",
+                        (_, false) => "It has not been replaced; clients will reject the certificate after it expires",
                     }
                     .to_owned(),
                 ),
@@ -66,7 +66,7 @@ impl Scene<'_> {
                     (_, true) => "hafleet certificate list".to_owned(),
                     (true, false) => format!("hafleet certificate put {shown} FILE"),
                     (false, false) => {
-                        format!("replace {shown} there; HAProxy reads it within 10 s")
+                        format!("replace {shown} on the node; HAProxy loads it within 10 s")
                     }
                 },
                 nodes,
@@ -77,7 +77,7 @@ impl Scene<'_> {
             .into_iter()
             .map(|((frontend, hosts), nodes)| Problem {
                 subject: frontend.clone(),
-                cause: "Clients that come for it by TLS refuse the certificate of another name"
+                cause: "TLS clients get a certificate for another name and reject it"
                     .to_owned(),
                 next: "hafleet certificate list".to_owned(),
                 nodes,
@@ -99,12 +99,12 @@ impl Scene<'_> {
             };
             let left = certificate.not_after_ms.saturating_sub(self.now_ms);
             let sentence = match (&certificate.error, certificate.is_ending(self.now_ms)) {
-                (Some(_), _) => format!("The certificate of {id}'s agent has a fault"),
-                (None, true) => format!("The certificate of {id}'s agent ends in {}", span(left)),
+                (Some(_), _) => format!("The node certificate of {id} has an error"),
+                (None, true) => format!("The node certificate of {id} expires in {}", span(left)),
                 (None, false) => continue,
             };
             let cause = certificate.error.as_deref().map_or_else(
-                || format!("Then {id} drops out of the fleet, and its HAProxy serves on"),
+                || format!("{id} will then drop out of the fleet; its HAProxy will keep serving"),
                 short,
             );
             problems.push(Problem {
@@ -112,9 +112,9 @@ impl Scene<'_> {
                 cause,
                 next: match self.has_issuer {
                     true => {
-                        format!("hafleet node token {id}, and `hafleet init --join HOST` there")
+                        format!("hafleet node token {id}, then `hafleet init --join HOST` on {id}")
                     }
-                    false => "hafleet pki issuer --authority DIR".to_owned(),
+                    false => "hafleet pki intermediate --authority DIR".to_owned(),
                 },
                 ..problem("identity-ends", Level::Warning, sentence)
             });
@@ -132,12 +132,12 @@ impl Scene<'_> {
         });
         let left = ends.min().filter(|left| *left < LONG_BEFORE_MS)?;
         (!self.has_issuer).then(|| Problem {
-            cause: format!("The first ends in {}, and its node is out then", span(left)),
-            next: "hafleet pki issuer --authority DIR, once all agents are upgraded".to_owned(),
+            cause: format!("The first certificate expires in {}; its node will then drop out of the fleet", span(left)),
+            next: "hafleet pki intermediate --authority DIR, once all agents are upgraded".to_owned(),
             ..problem(
                 "no-issuer",
                 Level::Information,
-                "Nodes do not renew their certificates for good".to_owned(),
+                "No intermediate CA to renew node certificates".to_owned(),
             )
         })
     }
@@ -153,13 +153,13 @@ impl Scene<'_> {
         let left = caller.not_after.duration_since(now);
         let is_near = caller.not_after <= now + near_end(caller.lifetime(), SOON_FOR_PEOPLE);
         is_near.then(|| Problem {
-            cause: format!("Then no agent lets {name} in"),
+            cause: format!("Agents will then reject requests from {name}"),
             next: format!("hafleet pki issue --person {name} --role {role} --out DIR"),
             ..problem(
                 Problem::OF_CALLER,
                 Level::Warning,
                 format!(
-                    "Your own certificate ends in {}",
+                    "Your certificate expires in {}",
                     span(i64::try_from(left.as_millis()).unwrap_or(i64::MAX))
                 ),
             )

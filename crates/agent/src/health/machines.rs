@@ -16,68 +16,68 @@ fn of_spec(trouble: MachineTrouble, words: &str) -> Problem {
         MachineTrouble::Unpublished => (
             "dns-unpublished",
             Level::Critical,
-            format!("Not in DNS: {about}"),
-            "hafleet dns",
+            format!("No DNS records: {about}"),
+            "hafleet dns list",
         ),
         MachineTrouble::Sources => (
             "source-fails",
             Level::Warning,
-            format!("Servers are as they were, for want of an answer: {about}"),
-            "hafleet sources",
+            format!("Discovery failed; keeping the last known servers: {about}"),
+            "hafleet source list",
         ),
         MachineTrouble::Held => (
             "source-held-back",
             Level::Warning,
-            format!("Removals of servers wait for approval: {about}"),
-            "hafleet sources",
+            format!("Server removals are waiting for approval: {about}"),
+            "hafleet source list",
         ),
         MachineTrouble::Refused => (
             "server-refused",
             Level::Warning,
-            format!("Gets no traffic, for its address: {about}"),
-            "hafleet sources",
+            format!("Server excluded because of its address: {about}"),
+            "hafleet source list",
         ),
         MachineTrouble::Loopback => (
             "server-on-loopback",
             Level::Warning,
-            format!("Is on loopback, though no person has allowed it: {about}"),
+            format!("Server has a loopback address that the spec does not allow: {about}"),
             "hafleet spec get > spec.yaml",
         ),
         MachineTrouble::Uncertified => (
             "certificate-missing",
             Level::Critical,
-            format!("There is no certificate yet: {about}"),
+            format!("Certificate not issued yet: {about}"),
             "hafleet certificate list",
         ),
         MachineTrouble::Unrenewed => (
             "certificate-late",
             Level::Warning,
-            format!("Cannot be renewed: {about}"),
+            format!("Certificate renewal is failing: {about}"),
             "hafleet certificate list",
         ),
         MachineTrouble::Stranded => (
             "elastic-ip-stranded",
             Level::Critical,
-            format!("At no load balancer in service: {about}"),
+            format!("Elastic IP not associated with a load balancer in service: {about}"),
             "hafleet status",
         ),
         MachineTrouble::Immovable => (
             "elastic-ip-immovable",
             Level::Warning,
-            format!("Elastic IPs may not find a new load balancer: {about}"),
+            format!("Elastic IP failover may not work: {about}"),
             "hafleet explain elastic-ip-immovable",
         ),
         MachineTrouble::Ways => (
             "route-tests-fail",
             Level::Warning,
-            format!("A request does not take the way that a test of the spec wants: {about}"),
+            format!("The spec fails a routing test: {about}"),
             "hafleet route URL",
         ),
         _ => (
             "dns-not-as-wanted",
             Level::Warning,
-            format!("Not as wanted in DNS: {about}"),
-            "hafleet dns",
+            format!("DNS records differ from the spec: {about}"),
+            "hafleet dns list",
         ),
     };
     Problem {
@@ -97,19 +97,19 @@ fn of_list(trouble: MachineTrouble, words: &str, nodes: Vec<String>) -> Problem 
             "blocklist-lines",
             Level::Information,
             format!("Some lines of {file} need attention"),
-            format!("correct {file} there"),
+            format!("fix {file} on the node"),
         ),
         _ => (
             "blocklist-held-back",
             Level::Warning,
-            format!("An address list stays as it was: {file}"),
+            format!("Address list update rejected; keeping the previous list: {file}"),
             match file.starts_with('/') {
                 true => format!(
-                    "mend {file} there. If it is right: hafleet node reload {}",
+                    "fix {file} on the node. If it is correct: hafleet node reload {}",
                     nodes.join(" ")
                 ),
                 false => {
-                    format!("if the new one is right: hafleet file put {file} FILE --allow-shorter")
+                    format!("if the new list is correct: hafleet file put {file} FILE --allow-shorter")
                 }
             },
         ),
@@ -137,64 +137,64 @@ pub(crate) fn machines<'a>(live: impl Iterator<Item = &'a Member>) -> Vec<Proble
             let (kind, sentence, cause, next) = match trouble {
                 MachineTrouble::Disk => (
                     "disk-fails",
-                    format!("The disk of {id} takes no writes"),
+                    format!("The disk of {id} is not writable"),
                     short(words),
-                    "`df -h` and `dmesg` there",
+                    "`df -h` and `dmesg` on the node",
                 ),
                 MachineTrouble::Address => {
                     lost.push(format!("{id} at "));
                     (
                         "address-lost",
-                        format!("{id} has lost its address"),
+                        format!("{id} has lost its IP address"),
                         short(words),
-                        "give it back, or write the new one into its agent.toml and restart the agent",
+                        "restore the address, or update agent.toml on the node and restart the agent",
                     )
                 }
                 MachineTrouble::Twin => (
                     "twins",
-                    format!("Two machines want to be {id}"),
+                    format!("Duplicate node ID: two machines claim to be {id}"),
                     format!(
-                        "{} runs, and {} is refused",
+                        "{} is active, and {} is rejected",
                         member.report.address,
                         short(words)
                     ),
-                    "give the clone a node_id, a certificate and a data_dir of its own",
+                    "give the duplicate its own node_id, certificate and data_dir",
                 ),
                 MachineTrouble::Keepalived => (
                     "address-not-served",
-                    format!("{id} cannot take over {}", short(words)),
-                    "`hafleet vrrp` does not run there, so keepalived does not".to_owned(),
-                    "`apt install keepalived`, then `systemctl restart hafleet-vrrp` there",
+                    format!("{id} cannot take over VIP {}", short(words)),
+                    "`hafleet agent vrrp` is not running on the node, so neither is keepalived".to_owned(),
+                    "`apt install keepalived`, then `systemctl restart hafleet-vrrp` on the node",
                 ),
                 MachineTrouble::Users => (
                     "lb-agent-user-unknown",
                     format!(
-                        "{id} cannot let in whom lb_agent.users names: {}",
+                        "lb_agent.users on {id} lists an invalid user: {}",
                         short(words)
                     ),
-                    "Its machine has no such user, or anybody can be it".to_owned(),
-                    "correct the name in its agent.toml or make the user, and restart the agent",
+                    "The user does not exist on the node, or is a shared account such as `nobody`".to_owned(),
+                    "correct the name in agent.toml or create the user, then restart the agent",
                 ),
                 MachineTrouble::Clear => (
                     "elb-in-clear",
-                    format!("Private keys of certificates are uploaded to {id} in clear"),
+                    format!("Private keys are uploaded to {id} unencrypted"),
                     format!(
-                        "Whoever listens in at {} reads them: elb.tls is false",
+                        "elb.tls is false, so anyone who intercepts traffic to {} can read them",
                         short(words)
                     ),
-                    "leave elb.tls out of its agent.toml, and restart the agent",
+                    "remove elb.tls from agent.toml on the node, then restart the agent",
                 ),
                 MachineTrouble::Port => (
                     "port-taken",
-                    format!("{id} does not listen on all its ports"),
+                    format!("{id} cannot bind all of its ports"),
                     short(words),
-                    "`ss -ltnp` there says who has the port; the agent takes it when it is free",
+                    "`ss -ltnp` on the node shows which process uses the port; it is bound automatically once free",
                 ),
                 MachineTrouble::Tokens => (
                     "scrape-token-refused",
-                    format!("{id} refuses a token of its own for /metrics"),
+                    format!("{id} cannot use a token file for /metrics"),
                     short(words),
-                    "make one that it takes: `openssl rand -hex 32 | install -m 640 -g hafleet /dev/stdin FILE` there",
+                    "create a new token on the node: `openssl rand -hex 32 | install -m 640 -g hafleet /dev/stdin FILE`",
                 ),
                 MachineTrouble::Path => {
                     for other in words.split(", ") {
@@ -241,11 +241,11 @@ pub(crate) fn machines<'a>(live: impl Iterator<Item = &'a Member>) -> Vec<Proble
         if lost.iter().any(|lost| other.starts_with(lost)) {
             continue;
         }
-        let verb = if by.len() == 1 { "gets" } else { "get" };
-        let sentence = format!("{} {verb} no answer from {}", named(&by), short(other));
+        let verb = if by.len() == 1 { "is" } else { "are" };
+        let sentence = format!("{} {verb} unable to reach {}", named(&by), short(other));
         problems.push(Problem {
-            cause: "The way there is closed; the fleet goes round it".to_owned(),
-            next: "open the port there for them: firewall, security group, route".to_owned(),
+            cause: "Agent port unreachable; using another path".to_owned(),
+            next: "allow the agent port in firewalls and security groups, and check routes".to_owned(),
             nodes: by,
             ..problem("path-cut", Level::Warning, sentence)
         });

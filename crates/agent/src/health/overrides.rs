@@ -47,7 +47,7 @@ impl Scene<'_> {
         });
         if let Some((waited, since_ms, reason)) = paused.filter(|(waited, ..)| *waited > HOUR_MS) {
             let sentence = format!(
-                "A change has waited on {} for {}, and goes no further by itself",
+                "The rollout on {} has been paused for {} and needs manual action",
                 named(&nodes),
                 span(waited)
             );
@@ -59,16 +59,16 @@ impl Scene<'_> {
                 ..problem("rollout-waits", Level::Warning, sentence)
             });
         }
-        let tries = if nodes.len() == 1 { "tries" } else { "try" };
+        let tries = if nodes.len() == 1 { "runs" } else { "run" };
         let left = provenance.until_ms?.saturating_sub(self.now_ms);
         let names = named(&nodes);
         let sentence = match &rollout.plan {
             Some(plan) => format!(
-                "{names} {tries} a change before the others: wave {} of {}",
+                "{names} {tries} a canary spec: wave {} of {}",
                 plan.wave + 1,
                 plan.rules.waves.len()
             ),
-            None => format!("{names} {tries} another spec, for {}", span(left)),
+            None => format!("{names} {tries} a canary spec, which expires in {}", span(left)),
         };
         Some(Problem {
             nodes,
@@ -90,7 +90,7 @@ impl Scene<'_> {
         }
         let nodes: Vec<_> = tried.nodes.iter().map(ToString::to_string).collect();
         let sentence = format!(
-            "The spec that {} tried on {} was rolled back",
+            "The canary spec by {} on {} was rolled back",
             tried.provenance.author,
             named(&nodes)
         );
@@ -120,11 +120,11 @@ impl Scene<'_> {
             let names: Vec<_> = servers.iter().map(|(name, _)| (*name).to_owned()).collect();
             let (have, next) = match names.as_slice() {
                 [name] => ("has", format!("hafleet server ready {backend}/{name}")),
-                _ => ("have", "hafleet overrides".to_owned()),
+                _ => ("have", "hafleet overrides list".to_owned()),
             };
             let age = span(self.now_ms.saturating_sub(oldest.since_ms));
             let sentence = format!(
-                "{} of {backend} {have} been out of service for {age}, without an end",
+                "{} of {backend} {have} been out of service for {age}, with no expiry",
                 named(&names)
             );
             Some(Problem {
@@ -144,7 +144,7 @@ impl Scene<'_> {
             None if age > FORGOTTEN_MS => (
                 "drain-forgotten",
                 Level::Warning,
-                format!("{node} has been drained for {}, without an end", span(age)),
+                format!("{node} has been drained for {}, with no expiry", span(age)),
                 format!("hafleet node undrain {node}"),
             ),
             Some(until)
@@ -155,7 +155,7 @@ impl Scene<'_> {
                 (
                     "drain-ends",
                     Level::Information,
-                    format!("The drain of {node} ends in {left}"),
+                    format!("The drain of {node} expires in {left}"),
                     format!("hafleet node drain {node} --for 1h"),
                 )
             }

@@ -133,7 +133,7 @@ impl<'a> Scene<'a> {
         missing.extend(self.view.unmet_seeds.iter().cloned());
         if live < needed {
             let sentence = format!(
-                "{live} of {known} known nodes are live, and a write needs {needed}: nothing can be changed"
+                "No quorum: {live} of {known} known nodes are live, {needed} required; changes are blocked"
             );
             let (cause, next) = match self.refusal(&dead) {
                 Some((own, refusal)) => (
@@ -147,8 +147,8 @@ impl<'a> Scene<'a> {
                     "hafleet node remove NODE --force-without-majority, for each node that is permanently lost".to_owned(),
                 ),
                 None => (
-                    format!("Missing: {}. Load balancers serve on", named(&missing)),
-                    "`systemctl restart hafleet` on the machines that are missing".to_owned(),
+                    format!("Missing: {}. Load balancers keep serving", named(&missing)),
+                    "`systemctl restart hafleet` on the missing nodes".to_owned(),
                 ),
             };
             return vec![Problem {
@@ -160,7 +160,7 @@ impl<'a> Scene<'a> {
         }
         let mut problems: Vec<_> = dead.into_iter().map(|member| self.silent(member)).collect();
         if self.view.leadership.leader.is_none() {
-            let sentence = "Nobody leads: changes, new servers and DNS wait".to_owned();
+            let sentence = "No leader: spec changes, discovery and DNS updates are paused".to_owned();
             problems.push(Problem {
                 cause: describe_role(&self.view.leadership.role),
                 next: "hafleet status --watch".to_owned(),
@@ -191,8 +191,8 @@ impl<'a> Scene<'a> {
             Liveness::Live => "",
         };
         let serves = match member.report.is_witness {
-            true => "It counts for majorities".to_owned(),
-            false => "Its HAProxy may still serve, and gets no changes".to_owned(),
+            true => "This witness counts toward the quorum".to_owned(),
+            false => "Its HAProxy may still be serving, but receives no changes".to_owned(),
         };
         Problem {
             nodes: vec![id.to_string()],
@@ -203,16 +203,18 @@ impl<'a> Scene<'a> {
                     refused_by: Some(Side::Us),
                     ..
                 }) => format!(
-                    "`hafleet node token {id}` here, then `hafleet init --join HOST` there. If it should stay out: hafleet node remove {id}"
+                    "`hafleet node token {id}` here, then `hafleet init --join HOST` on {id}. To \
+                     remove it instead: hafleet node remove {id}"
                 ),
                 _ => format!(
-                    "`systemctl restart hafleet` there; `systemctl status hafleet` says what is in its way. If it will not return: hafleet node remove {id}"
+                    "`systemctl restart hafleet` on {id}; `systemctl status hafleet` shows any \
+                     error. If it is permanently lost: hafleet node remove {id}"
                 ),
             },
             ..problem(
                 "node-silent",
                 Level::Warning,
-                format!("{id} does not answer: {reason}"),
+                format!("{id} is unreachable: {reason}"),
             )
         }
     }
@@ -229,19 +231,19 @@ impl<'a> Scene<'a> {
             );
             problems.push(Problem {
                 nodes: vec![id.to_string()],
-                cause: "AWS and name servers refuse whoever is minutes off".to_owned(),
-                next: "let a time server keep it: `timedatectl` there".to_owned(),
+                cause: "AWS and DNS servers reject requests if the clock skew reaches minutes".to_owned(),
+                next: "`timedatectl` on the node; enable chrony or systemd-timesyncd".to_owned(),
                 ..problem(
                     "clock-apart",
                     Level::Warning,
-                    format!("The clock of {id} is {apart} {direction} the others"),
+                    format!("The clock of {id} is {apart} {direction} the other nodes"),
                 )
             });
         }
         for member in self.live() {
             let report = &member.report;
             let unsent = [
-                ("metrics-not-sent", "figures", &report.unsent_figures),
+                ("metrics-not-sent", "metrics", &report.unsent_figures),
                 ("traces-not-sent", "traces", &report.unsent_traces),
             ];
             for (problem_id, what, error) in unsent {
@@ -250,7 +252,7 @@ impl<'a> Scene<'a> {
                 problems.push(Problem {
                     nodes: vec![id.to_string()],
                     cause: short(error),
-                    next: "`journalctl -u hafleet` there".to_owned(),
+                    next: "`journalctl -u hafleet` on the node".to_owned(),
                     ..problem(
                         problem_id,
                         Level::Information,
@@ -279,11 +281,11 @@ impl<'a> Scene<'a> {
         (live.len() > 2 && fit <= 1).then(|| Problem {
             nodes: ids(&unfit),
             cause: format!("{}: {}", named(&ids(&unfit)), short(reason)),
-            next: "hafleet nodes".to_owned(),
+            next: "hafleet node list".to_owned(),
             ..problem(
                 "cannot-lead",
                 Level::Warning,
-                format!("Only {fit} of {} nodes can lead", live.len()),
+                format!("Only {fit} of {} nodes can be leader", live.len()),
             )
         })
     }
@@ -297,14 +299,14 @@ impl<'a> Scene<'a> {
         (by_version.len() > 1).then(|| {
             let told = by_version
                 .iter()
-                .map(|(version, nodes)| format!("{} of {version}", named(nodes)));
+                .map(|(version, nodes)| format!("{} on {version}", named(nodes)));
             Problem {
                 cause: told.collect::<Vec<_>>().join("; "),
-                next: "upgrade the others within the day".to_owned(),
+                next: "finish the upgrade within a day".to_owned(),
                 ..problem(
                     "versions-apart",
                     Level::Information,
-                    "Agents of several versions run".to_owned(),
+                    "Agents run different versions".to_owned(),
                 )
             }
         })
@@ -323,7 +325,7 @@ impl<'a> Scene<'a> {
             ..problem(
                 "conflict",
                 Level::Warning,
-                format!("Spec {revision} lost when two parts of the fleet met"),
+                format!("Spec {revision} was superseded by a conflicting spec after a network partition"),
             )
         })
     }

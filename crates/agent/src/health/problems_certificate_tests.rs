@@ -26,7 +26,7 @@ fn certificates_are_told_of_when_nobody_renews_them() {
             now_ms: NOW,
         });
         let told = problems.into_iter().map(|problem| {
-            let by_issuer = problem.next.starts_with("hafleet pki issuer");
+            let by_issuer = problem.next.starts_with("hafleet pki intermediate");
             (problem.id, problem.level, by_issuer)
         });
         told.collect::<Vec<_>>()
@@ -65,17 +65,17 @@ fn a_certificate_that_clients_refuse_is_one_problem_on_all_nodes() {
         (
             "certificate-ends",
             Level::Critical,
-            "Clients are shown a certificate that has ended: shop.pem",
+            "Serving an expired certificate: shop.pem",
         ),
         (
             "certificate-ends",
             Level::Warning,
-            "The certificate /etc/ssl/old.pem ends in 2 days",
+            "Certificate /etc/ssl/old.pem expires in 2 days",
         ),
         (
             "certificate-ends",
             Level::Warning,
-            "The certificate www.example.com ends in 2 days",
+            "Certificate www.example.com expires in 2 days",
         ),
         (
             "certificate-without-name",
@@ -134,6 +134,6 @@ fn whoever_asks_is_told_when_their_own_certificate_ends_soon() {
         told.collect::<Vec<_>>()
     };
     assert_eq!(told(40), []);
-    let words = "Your own certificate ends in 20 days".to_owned();
+    let words = "Your certificate expires in 20 days".to_owned();
     assert_eq!(told(20), [(Problem::OF_CALLER.to_owned(), words)]);
 }

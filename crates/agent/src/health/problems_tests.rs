@@ -158,7 +158,7 @@ fn a_backend_that_a_new_spec_took_down_names_the_way_back() {
     assert_eq!(problem.level, Level::Critical);
     assert_eq!(
         problem.cause,
-        "s1, s2: Layer4 connection problem: Connection refused. Began 4 s after spec 4.32"
+        "s1, s2: Layer4 connection problem: Connection refused. Started 4 s after spec 4.32"
     );
     assert_eq!(problem.next, "hafleet rollback 4.31 --wait 30s");
     // What the spec did not change is not put down to it.
@@ -173,13 +173,13 @@ fn a_backend_that_a_new_spec_took_down_names_the_way_back() {
         caller: None,
         now_ms: NOW,
     });
-    assert_eq!(problems[0].next, "hafleet servers site");
+    assert_eq!(problems[0].next, "hafleet server list site");
     assert!(!problems[0].cause.contains("after spec"), "{problems:?}");
     // Long after the change it is no reason to go back.
     let old = trouble("site", true, &["s1", "s2"], NOW);
     with(&mut view, &[0, 1, 2], &old);
     let problems = judged(&view, &spec, &Overrides::default());
-    assert_eq!(problems[0].next, "hafleet servers site");
+    assert_eq!(problems[0].next, "hafleet server list site");
 }
 
 #[test]
@@ -188,7 +188,7 @@ fn one_load_balancer_that_sees_servers_down_is_told_from_servers_that_are() {
     with(&mut view, &[2], &trouble("site", false, &["s1"], 0));
     let alone = (
         "lb-differs".into(),
-        "s1 of site is DOWN on lb3 alone (1 of 2 up)".into(),
+        "s1 of site is DOWN on lb3 only (1 of 2 up)".into(),
     );
     assert_eq!(told(&view, &spec), [alone]);
     with(&mut view, &[0, 1], &trouble("site", false, &["s1"], 0));
@@ -212,7 +212,7 @@ fn a_dead_node_is_one_problem_and_so_is_a_lost_majority() {
     view.members[2].liveness = Liveness::Dead {
         reason: "nothing listens on its port".into(),
     };
-    let silent = "lb3 does not answer: nothing listens on its port";
+    let silent = "lb3 is unreachable: nothing listens on its port";
     assert_eq!(told(&view, &spec), [("node-silent".into(), silent.into())]);
     view.leadership.leader = None;
     let problems = told(&view, &spec);
@@ -224,7 +224,7 @@ fn a_dead_node_is_one_problem_and_so_is_a_lost_majority() {
     };
     assert_eq!(id, "no-majority");
     assert!(
-        sentence.starts_with("1 of 3 known nodes are live"),
+        sentence.starts_with("No quorum: 1 of 3 known nodes are live"),
         "{sentence}"
     );
 }
@@ -336,7 +336,7 @@ fn a_spec_that_was_taken_back_is_told_until_there_is_another_or_a_day_is_over() 
         problems.first().map(|problem| problem.sentence.clone())
     };
     spec.written_at_ms = NOW - 2 * FORGOTTEN_MS;
-    let words = "The spec that ada tried on lb3 was rolled back";
+    let words = "The canary spec by ada on lb3 was rolled back";
     assert_eq!(told(&spec, tried(NOW - 9, true)).as_deref(), Some(words));
     assert_eq!(told(&spec, tried(NOW - 9, false)), None);
     assert_eq!(told(&spec, tried(NOW - FORGOTTEN_MS - 1, true)), None);
@@ -401,7 +401,7 @@ fn a_node_that_refuses_or_lags_is_told_with_what_it_runs() {
         .collect();
     sentences.sort();
     let expected = [
-        "lb2 refused spec 4.32 and still runs 4.31",
+        "lb2 failed to apply spec 4.32 and still runs 4.31",
         "lb3 still runs spec 4.30; 4.32 is 2 min old",
     ];
     assert_eq!(sentences, expected);
@@ -429,12 +429,12 @@ fn what_an_agents_file_should_not_say_is_told() {
         (
             "lb-agent-user-unknown",
             Level::Warning,
-            "lb2 cannot let in whom lb_agent.users names: deploi",
+            "lb_agent.users on lb2 lists an invalid user: deploi",
         ),
         (
             "elb-in-clear",
             Level::Warning,
-            "Private keys of certificates are uploaded to lb2 in clear",
+            "Private keys are uploaded to lb2 unencrypted",
         ),
     ];
     assert_eq!(summaries(&problems), expected);
@@ -476,7 +476,7 @@ fn what_the_leader_cannot_publish_or_find_is_said_by_whoever_is_asked() {
     assert_eq!(found, expected);
     assert_eq!(
         problems[0].sentence,
-        "Not in DNS: www.example.com and 2 more"
+        "No DNS records: www.example.com and 2 more"
     );
 }
 
@@ -499,9 +499,9 @@ fn what_helps_fits_what_is_wrong_with_haproxy() {
     };
     let of = |id: &str, next: &str| vec![(id.to_owned(), next.to_owned())];
     let told = next(&mut view, down(Standstill::Stopped));
-    assert_eq!(told, of("haproxy-down", "`kill -CONT 812` there"));
+    assert_eq!(told, of("haproxy-down", "`kill -CONT 812` on the node"));
     let told = next(&mut view, down(Standstill::Silent));
-    assert_eq!(told, of("haproxy-down", "`kill -KILL 812` there"));
+    assert_eq!(told, of("haproxy-down", "`kill -KILL 812` on the node"));
     let up = DataPlane {
         health: DataPlaneHealth::Up,
         version: Some("2.6.12-1+deb12u4".into()),
@@ -524,7 +524,7 @@ fn what_helps_fits_what_is_wrong_with_haproxy() {
     let problems = judged(&view, &spec, &Overrides::default());
     assert_eq!(
         problems[0].sentence,
-        "HAProxy on lb2 has ended 4 times within an hour"
+        "HAProxy on lb2 has exited 4 times within an hour"
     );
     assert!(problems[0].cause.contains("SIGSEGV"), "{problems:?}");
 }
@@ -557,6 +557,6 @@ fn servers_that_somebody_took_out_long_ago_are_told_by_backend() {
     assert_eq!(problem.id, "server-forgotten");
     assert_eq!(
         problem.sentence,
-        "s1, s2 of site have been out of service for 3 days, without an end"
+        "s1, s2 of site have been out of service for 3 days, with no expiry"
     );
 }

@@ -17,22 +17,22 @@ fn down(report: &NodeReport, level: Level) -> Problem {
     let (pid, standstill) = (report.data_plane.pid, report.data_plane.standstill);
     let (cause, next) = match (pid.zip(standstill), &report.apply) {
         (Some((pid, Standstill::Stopped)), _) => (
-            format!("A signal has stopped process {pid} (SIGSTOP), and another has it go on"),
-            format!("`kill -CONT {pid}` there"),
+            format!("Process {pid} is suspended (SIGSTOP); SIGCONT resumes it"),
+            format!("`kill -CONT {pid}` on the node"),
         ),
         (Some((pid, Standstill::Silent)), _) => (
-            format!("Process {pid} runs and answers nothing. When it is gone, another is started"),
-            format!("`kill -KILL {pid}` there"),
+            format!("Process {pid} is unresponsive. The agent starts a new process once it exits"),
+            format!("`kill -KILL {pid}` on the node"),
         ),
         (Some((pid, Standstill::Other)), _) => (
-            format!("Process {pid} does not listen on all its ports any more"),
+            format!("Process {pid} no longer listens on all of its ports"),
             format!("hafleet node reload {id}"),
         ),
         (None, ApplyState::Failed { error, .. }) => {
             (short(error), format!("hafleet node show {id}"))
         }
         (None, _) => (
-            "Where it has ended, the agent starts it again".to_owned(),
+            "If HAProxy has exited, the agent restarts it".to_owned(),
             format!("hafleet node show {id}"),
         ),
     };
@@ -42,7 +42,7 @@ fn down(report: &NodeReport, level: Level) -> Problem {
         ..problem(
             "haproxy-down",
             level,
-            format!("HAProxy on {id} does not serve"),
+            format!("HAProxy on {id} is not serving"),
         )
     }
 }
@@ -51,17 +51,17 @@ fn ends(report: &NodeReport, level: Level) -> Option<Problem> {
     let ends = report.data_plane.ends.as_ref()?;
     let how = match ends.how.as_str() {
         "" => String::new(),
-        how => format!("The last time by {}. ", short(how)),
+        how => format!("Last exit: {}. ", short(how)),
     };
     Some(Problem {
         since: at(ends.since_ms),
-        cause: format!("{how}Its clients lose their connections each time"),
-        next: "`journalctl` there says what came before".to_owned(),
+        cause: format!("{how}Each exit drops client connections"),
+        next: "`journalctl` on the node".to_owned(),
         ..problem(
             "haproxy-ends",
             level,
             format!(
-                "HAProxy on {} has ended {} times within an hour",
+                "HAProxy on {} has exited {} times within an hour",
                 report.id, ends.count
             ),
         )
@@ -80,9 +80,9 @@ pub(crate) fn outdated<'a>(reports: impl Iterator<Item = &'a NodeReport>) -> Opt
     let (_, runs, installed) = old.first()?;
     let nodes: Vec<_> = old.iter().map(|(old, ..)| old.id.to_string()).collect();
     let run = if nodes.len() == 1 { "runs" } else { "run" };
-    let sentence = format!("{} {run} an older HAProxy than is installed", named(&nodes));
+    let sentence = format!("{} {run} an older HAProxy than the installed version", named(&nodes));
     Some(Problem {
-        cause: format!("{runs} serves, and {installed} is installed"),
+        cause: format!("{runs} is running, but {installed} is installed"),
         next: format!("hafleet node reload {}", nodes.join(" ")),
         nodes,
         ..problem("haproxy-outdated", Level::Warning, sentence)
@@ -105,7 +105,7 @@ impl Scene<'_> {
             let sentence = "All load balancers are drained or down".to_owned();
             problems.push(Problem {
                 nodes: ids(&all),
-                cause: "New clients are sent nowhere else, so DNS keeps the last of them"
+                cause: "DNS records are never emptied, so clients still connect to the last published nodes"
                     .to_owned(),
                 next: format!("hafleet node undrain {}", node.unwrap_or_default()),
                 ..problem("none-in-service", Level::Warning, sentence)
@@ -135,7 +135,7 @@ impl Scene<'_> {
                     report.data_plane.old_processes
                 );
                 problems.push(about(Problem {
-                    cause: "Each has the connections from before a reload, and its memory"
+                    cause: "Each holds connections from before a reload, and uses memory"
                         .to_owned(),
                     next: format!("hafleet node show {id}"),
                     ..problem("old-processes", Level::Warning, sentence)
@@ -160,16 +160,16 @@ impl Scene<'_> {
                 ..problem(
                     "spec-refused",
                     Level::Warning,
-                    format!("{id} refused the spec that it is to try"),
+                    format!("{id} failed to apply the canary spec"),
                 )
             });
         }
         if let Some(own) = own.filter(|_| report.tries.is_none()) {
-            let sentence = format!("{id} runs a configuration of its own");
+            let sentence = format!("{id} runs a local configuration instead of the fleet's spec");
             let (level, error) = match &own.error {
                 Some(error) => (
                     Level::Warning,
-                    format!(". HAProxy does not run it: {}", short(error)),
+                    format!(". HAProxy rejected it: {}", short(error)),
                 ),
                 None => (Level::Information, String::new()),
             };
@@ -190,7 +190,7 @@ impl Scene<'_> {
             let (still, next) = match running {
                 Some(running) if running != revision => (
                     format!(" and still runs {running}"),
-                    format!("fix what it says, or hafleet rollback {running}"),
+                    format!("fix the cause, or run `hafleet rollback {running}`"),
                 ),
                 _ => (String::new(), format!("hafleet node show {id}")),
             };
@@ -200,7 +200,7 @@ impl Scene<'_> {
                 ..problem(
                     "spec-refused",
                     Level::Warning,
-                    format!("{id} refused spec {revision}{still}"),
+                    format!("{id} failed to apply spec {revision}{still}"),
                 )
             });
         }
@@ -211,7 +211,7 @@ impl Scene<'_> {
                 ..problem(
                     "node-behind",
                     Level::Warning,
-                    format!("{id} keeps the servers that it has"),
+                    format!("{id} cannot update its server list"),
                 )
             });
         }

@@ -95,7 +95,7 @@ impl Reconcile for WaysLoop {
         let Some(document) = document.filter(|_| self.asks) else {
             self.asked = None;
             self.tell(None);
-            return Outcome::Inert("another load balancer asks, or there is no spec");
+            return Outcome::Inert("another load balancer runs the tests, or there is no spec");
         };
         let loaded = self.renderer.fleet.specs.read(&document);
         if !loaded.is_ok_and(|loaded| !loaded.spec.tests.is_empty()) {
@@ -113,7 +113,7 @@ impl Reconcile for WaysLoop {
         self.asked = Some(document.stamp());
         if let Some(fault) = &fault {
             let (revision, author) = (document.revision(), &document.header().author);
-            tracing::warn!(%revision, author, fault, "a test of routes fails in the fleet's spec");
+            tracing::warn!(%revision, author, fault, "the current spec fails a routing test");
         }
         self.tell(fault);
         Outcome::Done

@@ -123,8 +123,8 @@ fn describe(
         ),
     };
     let (cause, next) = match incidents.iter().find_map(|one| one.failures.change) {
-        Some(change) => (format!("Began with spec {change}"), remedy(scene, change)),
-        None => (cause.to_owned(), format!("hafleet servers {name}")),
+        Some(change) => (format!("Started with spec {change}"), remedy(scene, change)),
+        None => (cause.to_owned(), format!("hafleet server list {name}")),
     };
     Problem {
         subject: name.to_owned(),
@@ -235,11 +235,11 @@ impl Worse<'_> {
             Some(others) => {
                 let own = self.pace.times_ms.map_or(0, |(least, _)| least);
                 format!(
-                    "{id} is slower than the others: {backend} takes {own} ms there, and {others} ms elsewhere"
+                    "{id} has higher latency to {backend} than other nodes: {own} ms versus {others} ms"
                 )
             }
             None => format!(
-                "{id} does worse than the others: of its connections to {backend} {} fail, and of theirs {}",
+                "{id} has more connection failures to {backend} than other nodes: {} versus {}",
                 percent(tries(self.pace)),
                 percent(self.others),
             ),
@@ -251,11 +251,11 @@ impl Worse<'_> {
         let (level, cause) = match clients.fraction() >= CRITICAL_UNANSWERED {
             true => (
                 Level::Critical,
-                format!("{} of its clients' requests get errors", percent(clients)),
+                format!("{} of its client requests fail", percent(clients)),
             ),
             false => (
                 Level::Warning,
-                "The servers are the same, so it is the node or its network. Clients wait longer"
+                "All nodes use the same servers, so the cause is this node or its network. Clients see higher latency"
                     .to_owned(),
             ),
         };

@@ -114,7 +114,7 @@ fn requests_that_fit_no_route_name_the_change_and_the_way_back() {
         ("requests-unanswered", Level::Critical)
     );
     assert_eq!(told.sentence, "50 % of the requests to web match no route");
-    assert_eq!(told.cause, "Began with spec 4.33");
+    assert_eq!(told.cause, "Started with spec 4.33");
     assert_eq!(told.next, "hafleet rollback 4.31 --wait 30s");
     // To go back from a later one would undo that, too.
     let view = fleet(3, |_, report| report.answers = unanswered("web", true, 32));
@@ -169,7 +169,7 @@ fn a_load_balancer_is_named_that_does_worse_than_the_others_in_the_same_minute()
     };
     assert_eq!(
         of_three([0, 0, 15]),
-        ["lb3 does worse than the others: of its connections to site 5 % fail, and of theirs none"]
+        ["lb3 has more connection failures to site than other nodes: 5 % versus none"]
     );
     // The servers are sick, chance made it, or there is nobody to compare with.
     assert_eq!(of_three([90, 100, 110]), Vec::<String>::new());
@@ -192,7 +192,7 @@ fn times_are_compared_within_a_zone() {
     };
     assert_eq!(
         slow("a"),
-        ["lb3 is slower than the others: site takes 300 ms there, and 24 ms elsewhere"]
+        ["lb3 has higher latency to site than other nodes: 300 ms versus 24 ms"]
     );
     assert_eq!(slow("b"), Vec::<String>::new());
 }
