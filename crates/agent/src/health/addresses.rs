@@ -1,4 +1,4 @@
-//! Addresses that move between load balancers, each of which one of them has.
+//! Problems with VIPs. Exactly one load balancer should hold each VIP.
 
 use std::net::IpAddr;
 
@@ -9,23 +9,23 @@ use hafleet_query::{Level, Problem};
 
 use super::problems::{Scene, at, named, problem};
 
-/// Two nodes have an address for a moment when it moves, and gossip may be late, in milliseconds.
+/// How long two nodes may appear to hold a VIP. Holders overlap briefly during a failover, and gossip can lag.
 const MOMENT_MS: i64 = 5_000;
 
-pub(super) fn judge(scene: &Scene<'_>) -> Vec<Problem> {
+pub(super) fn judge(snapshot: &Scene<'_>) -> Vec<Problem> {
     let mut problems = Vec::new();
-    for address in scene.addresses {
-        let holders = holders_of(scene.view, *address);
+    for address in snapshot.addresses {
+        let holders = holders_of(snapshot.view, *address);
         let since = holders.filter_map(|member| {
-            let had = member.report.moving.get(address)?.as_ref()?;
-            Some((member.report.id.to_string(), had.since_ms))
+            let holding = member.report.moving.get(address)?.as_ref()?;
+            Some((member.report.id.to_string(), holding.since_ms))
         });
         let since: Vec<_> = since.collect();
         let latest = since.iter().map(|(_, since)| *since).max();
         let nodes: Vec<_> = since.into_iter().map(|(id, _)| id).collect();
         let subject = address.to_string();
         match (nodes.as_slice(), latest) {
-            ([_, _, ..], Some(since)) if scene.now_ms.saturating_sub(since) > MOMENT_MS => {
+            ([_, _, ..], Some(since)) if snapshot.now_ms.saturating_sub(since) > MOMENT_MS => {
                 problems.push(Problem {
                     subject,
                     nodes: nodes.clone(),
@@ -40,36 +40,36 @@ pub(super) fn judge(scene: &Scene<'_>) -> Vec<Problem> {
                     )
                 });
             }
-            ([], _) => problems.push(nowhere(scene, *address)),
+            ([], _) => problems.push(nowhere(snapshot, *address)),
             _ => {}
         }
     }
     problems
 }
 
-/// That no live load balancer has `address`, and why not.
-fn nowhere(scene: &Scene<'_>, address: IpAddr) -> Problem {
+/// Reports that no live load balancer holds `address`, with the likely cause.
+fn nowhere(snapshot: &Scene<'_>, address: IpAddr) -> Problem {
     let subject = address.to_string();
-    let had_it = |member: &&Member| {
-        let had = member.report.moving.get(&address);
-        !member.liveness.is_live() && matches!(had, Some(Some(_)))
+    let is_dead_holder = |member: &&Member| {
+        let holding = member.report.moving.get(&address);
+        !member.liveness.is_live() && matches!(holding, Some(Some(_)))
     };
-    let could_have_it = |member: &Member| {
+    let is_candidate = |member: &Member| {
         let unserved = member.report.troubles.get(&MachineTrouble::Keepalived);
         member.report.moving.contains_key(&address)
-            || unserved.is_some_and(|all| all.split(", ").any(|one| one == subject))
+            || unserved.is_some_and(|vips| vips.split(", ").any(|vip| vip == subject))
     };
-    let unit = "`systemctl status hafleet-vrrp` on the load balancers";
-    let (cause, next) = match scene.view.members.iter().find(had_it) {
+    let check_service = "`systemctl status hafleet-vrrp` on the load balancers";
+    let (cause, next) = match snapshot.view.members.iter().find(is_dead_holder) {
         Some(last) => {
             let id = &last.report.id;
             (
                 format!("Its last holder, {id}, is unreachable and may still hold it"),
-                unit,
+                check_service,
             )
         }
-        None if scene.balancers().any(could_have_it) => {
-            ("keepalived has not assigned it to any node".to_owned(), unit)
+        None if snapshot.balancers().any(is_candidate) => {
+            ("keepalived has not assigned it to any node".to_owned(), check_service)
         }
         None => (
             "No load balancer reports an interface in its subnet".to_owned(),

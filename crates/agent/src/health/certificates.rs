@@ -1,4 +1,4 @@
-//! Certificates that end: those that clients are shown, those of agents, and that of whoever asks.
+//! Problems with TLS certificates, node certificates and the caller's certificate.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use jiff::Timestamp;
 
 use super::problems::{HOUR_MS, Scene, at, named, problem, short, span};
 
-/// From so long before their end on it is said that nobody renews certificates.
+/// How long before a node certificate expires a missing intermediate CA is reported.
 const LONG_BEFORE_MS: i64 = 90 * 24 * HOUR_MS;
 
 impl Scene<'_> {
@@ -21,37 +21,37 @@ impl Scene<'_> {
         problems
     }
 
-    /// What is wrong with those that clients are shown. One that several nodes have is one problem.
+    /// Reports expiring TLS certificates and uncovered host names. Identical reports from several nodes are merged.
     fn served(&self) -> Vec<Problem> {
-        let mut ending: BTreeMap<_, Vec<String>> = BTreeMap::new();
-        let mut nameless: BTreeMap<_, Vec<String>> = BTreeMap::new();
+        let mut expiring: BTreeMap<_, Vec<String>> = BTreeMap::new();
+        let mut uncovered: BTreeMap<_, Vec<String>> = BTreeMap::new();
         for member in self.balancers() {
             let served = &member.report.served;
-            for one in &served.ending {
-                let kept = (one.is_fleets, one.is_renewed);
-                let nodes = ending.entry((&one.name, kept, one.not_after_ms));
+            for certificate in &served.ending {
+                let management = (certificate.is_fleets, certificate.is_renewed);
+                let nodes = expiring.entry((&certificate.name, management, certificate.not_after_ms));
                 nodes.or_default().push(member.report.id.to_string());
             }
-            for one in &served.nameless {
-                let nodes = nameless.entry((&one.frontend, &one.hosts));
+            for gap in &served.nameless {
+                let nodes = uncovered.entry((&gap.frontend, &gap.hosts));
                 nodes.or_default().push(member.report.id.to_string());
             }
         }
-        let ending = ending.into_iter().map(|((name, kept, end), nodes)| {
-            let shown = short(name);
-            let (level, sentence, cause) = match end <= self.now_ms {
+        let expiring = expiring.into_iter().map(|((name, management, expiry_ms), nodes)| {
+            let display_name = short(name);
+            let (level, sentence, cause) = match expiry_ms <= self.now_ms {
                 true => (
                     Level::Critical,
-                    format!("Serving an expired certificate: {shown}"),
+                    format!("Serving an expired certificate: {display_name}"),
                     format!("Browsers reject it. Served by {}", named(&nodes)),
                 ),
                 false => (
                     Level::Warning,
                     format!(
-                        "Certificate {shown} expires in {}",
-                        span(end - self.now_ms)
+                        "Certificate {display_name} expires in {}",
+                        span(expiry_ms - self.now_ms)
                     ),
-                    match kept {
+                    match management {
                         (_, true) => "Automatic renewal has not succeeded; clients will reject the certificate after it expires",
                         (_, false) => "It has not been replaced; clients will reject the certificate after it expires",
                     }
@@ -59,21 +59,21 @@ impl Scene<'_> {
                 ),
             };
             Problem {
-                subject: shown.clone(),
-                since: at(end).filter(|_| level == Level::Critical),
+                subject: display_name.clone(),
+                since: at(expiry_ms).filter(|_| level == Level::Critical),
                 cause,
-                next: match kept {
+                next: match management {
                     (_, true) => "hafleet certificate list".to_owned(),
-                    (true, false) => format!("hafleet certificate put {shown} FILE"),
+                    (true, false) => format!("hafleet certificate put {display_name} FILE"),
                     (false, false) => {
-                        format!("replace {shown} on the node; HAProxy loads it within 10 s")
+                        format!("replace {display_name} on the node; HAProxy loads it within 10 s")
                     }
                 },
                 nodes,
                 ..problem("certificate-ends", level, sentence)
             }
         });
-        let nameless = nameless
+        let uncovered = uncovered
             .into_iter()
             .map(|((frontend, hosts), nodes)| Problem {
                 subject: frontend.clone(),
@@ -87,7 +87,7 @@ impl Scene<'_> {
                     format!("{frontend} has no certificate for {}", named(hosts)),
                 )
             });
-        ending.chain(nameless).collect()
+        expiring.chain(uncovered).collect()
     }
 
     fn of_agents(&self) -> Vec<Problem> {
@@ -97,10 +97,10 @@ impl Scene<'_> {
             let Some(certificate) = &member.report.certificate else {
                 continue;
             };
-            let left = certificate.not_after_ms.saturating_sub(self.now_ms);
+            let remaining_ms = certificate.not_after_ms.saturating_sub(self.now_ms);
             let sentence = match (&certificate.error, certificate.is_ending(self.now_ms)) {
                 (Some(_), _) => format!("The node certificate of {id} has an error"),
-                (None, true) => format!("The node certificate of {id} expires in {}", span(left)),
+                (None, true) => format!("The node certificate of {id} expires in {}", span(remaining_ms)),
                 (None, false) => continue,
             };
             let cause = certificate.error.as_deref().map_or_else(
@@ -122,17 +122,17 @@ impl Scene<'_> {
         problems
     }
 
-    /// Without an issuer certificates end, one day, and nobody renews them. That is said long before.
+    /// Gives early notice that node certificates will not be renewed because the fleet has no intermediate CA.
     fn without_issuer(&self) -> Option<Problem> {
-        let certificates = self.live();
-        let ends = certificates.filter_map(|member| {
+        let members = self.live();
+        let remaining = members.filter_map(|member| {
             let certificate = member.report.certificate.as_ref()?;
-            let left = certificate.not_after_ms.saturating_sub(self.now_ms);
-            (!certificate.is_ending(self.now_ms)).then_some(left)
+            let remaining_ms = certificate.not_after_ms.saturating_sub(self.now_ms);
+            (!certificate.is_ending(self.now_ms)).then_some(remaining_ms)
         });
-        let left = ends.min().filter(|left| *left < LONG_BEFORE_MS)?;
+        let remaining_ms = remaining.min().filter(|remaining_ms| *remaining_ms < LONG_BEFORE_MS)?;
         (!self.has_issuer).then(|| Problem {
-            cause: format!("The first certificate expires in {}; its node will then drop out of the fleet", span(left)),
+            cause: format!("The first certificate expires in {}; its node will then drop out of the fleet", span(remaining_ms)),
             next: "hafleet pki intermediate --authority DIR, once all agents are upgraded".to_owned(),
             ..problem(
                 "no-issuer",
@@ -142,7 +142,7 @@ impl Scene<'_> {
         })
     }
 
-    /// That the certificate of whoever asks ends soon, which nobody else needs to know.
+    /// Warns the caller, and no other user, that the caller's certificate expires soon.
     fn callers(&self) -> Option<Problem> {
         // The expiry of a temporary certificate is intended.
         let caller = self.caller.filter(|caller| !caller.is_temporary)?;
@@ -150,9 +150,9 @@ impl Scene<'_> {
             return None;
         };
         let now = Timestamp::from_millisecond(self.now_ms).ok()?;
-        let left = caller.not_after.duration_since(now);
-        let is_near = caller.not_after <= now + near_end(caller.lifetime(), SOON_FOR_PEOPLE);
-        is_near.then(|| Problem {
+        let remaining = caller.not_after.duration_since(now);
+        let expires_soon = caller.not_after <= now + near_end(caller.lifetime(), SOON_FOR_PEOPLE);
+        expires_soon.then(|| Problem {
             cause: format!("Agents will then reject requests from {name}"),
             next: format!("hafleet pki issue --person {name} --role {role} --out DIR"),
             ..problem(
@@ -160,7 +160,7 @@ impl Scene<'_> {
                 Level::Warning,
                 format!(
                     "Your certificate expires in {}",
-                    span(i64::try_from(left.as_millis()).unwrap_or(i64::MAX))
+                    span(i64::try_from(remaining.as_millis()).unwrap_or(i64::MAX))
                 ),
             )
         })

@@ -1,4 +1,4 @@
-//! What nodes have found wrong with their machines, or cannot do as the leader.
+//! Turns the conditions that nodes report, about their hosts or their controllers, into problems.
 
 use std::collections::BTreeMap;
 
@@ -8,91 +8,92 @@ use hafleet_query::{Level, Problem};
 
 use super::problems::{named, problem, short};
 
-/// What is not as the spec wants it. `words` begin with what that is about.
-fn of_spec(trouble: MachineTrouble, words: &str) -> Problem {
-    let (about, why) = words.split_once(": ").unwrap_or((words, ""));
-    let about = short(about);
-    let (id, level, sentence, next) = match trouble {
+/// Describes a part of the spec that is not in effect. `detail` has the form `subject: reason`.
+fn of_spec(condition: MachineTrouble, detail: &str) -> Problem {
+    let (subject, reason) = detail.split_once(": ").unwrap_or((detail, ""));
+    let subject = short(subject);
+    let (id, level, sentence, next) = match condition {
         MachineTrouble::Unpublished => (
             "dns-unpublished",
             Level::Critical,
-            format!("No DNS records: {about}"),
+            format!("No DNS records: {subject}"),
             "hafleet dns list",
         ),
         MachineTrouble::Sources => (
             "source-fails",
             Level::Warning,
-            format!("Discovery failed; keeping the last known servers: {about}"),
+            format!("Discovery failed; keeping the last known servers: {subject}"),
             "hafleet source list",
         ),
         MachineTrouble::Held => (
             "source-held-back",
             Level::Warning,
-            format!("Server removals are waiting for approval: {about}"),
+            format!("Server removals are waiting for approval: {subject}"),
             "hafleet source list",
         ),
         MachineTrouble::Refused => (
             "server-refused",
             Level::Warning,
-            format!("Server excluded because of its address: {about}"),
+            format!("Server excluded because of its address: {subject}"),
             "hafleet source list",
         ),
         MachineTrouble::Loopback => (
             "server-on-loopback",
             Level::Warning,
-            format!("Server has a loopback address that the spec does not allow: {about}"),
+            format!("Server has a loopback address that the spec does not allow: {subject}"),
             "hafleet spec get > spec.yaml",
         ),
         MachineTrouble::Uncertified => (
             "certificate-missing",
             Level::Critical,
-            format!("Certificate not issued yet: {about}"),
+            format!("Certificate not issued yet: {subject}"),
             "hafleet certificate list",
         ),
         MachineTrouble::Unrenewed => (
             "certificate-late",
             Level::Warning,
-            format!("Certificate renewal is failing: {about}"),
+            format!("Certificate renewal is failing: {subject}"),
             "hafleet certificate list",
         ),
         MachineTrouble::Stranded => (
             "elastic-ip-stranded",
             Level::Critical,
-            format!("Elastic IP not associated with a load balancer in service: {about}"),
+            format!("Elastic IP not associated with a load balancer in service: {subject}"),
             "hafleet status",
         ),
         MachineTrouble::Immovable => (
             "elastic-ip-immovable",
             Level::Warning,
-            format!("Elastic IP failover may not work: {about}"),
+            format!("Elastic IP failover may not work: {subject}"),
             "hafleet explain elastic-ip-immovable",
         ),
         MachineTrouble::Ways => (
             "route-tests-fail",
             Level::Warning,
-            format!("The spec fails a routing test: {about}"),
+            format!("The spec fails a routing test: {subject}"),
             "hafleet route URL",
         ),
         _ => (
             "dns-not-as-wanted",
             Level::Warning,
-            format!("DNS records differ from the spec: {about}"),
+            format!("DNS records differ from the spec: {subject}"),
             "hafleet dns list",
         ),
     };
     Problem {
-        subject: about,
-        cause: short(why),
+        subject: subject,
+        cause: short(reason),
         next: next.to_owned(),
         ..problem(id, level, sentence)
     }
 }
 
-/// What is wrong with a list of blocked clients, as `words` say after its name. One with a path is a file of `nodes`.
-fn of_list(trouble: MachineTrouble, words: &str, nodes: Vec<String>) -> Problem {
-    let (file, why) = words.split_once(": ").unwrap_or((words, ""));
+/// Describes a faulty address list. `detail` has the form `name: reason`; an absolute path names a local file on
+/// `nodes`.
+fn of_list(condition: MachineTrouble, detail: &str, nodes: Vec<String>) -> Problem {
+    let (file, reason) = detail.split_once(": ").unwrap_or((detail, ""));
     let file = short(file);
-    let (id, level, sentence, next) = match trouble {
+    let (id, level, sentence, next) = match condition {
         MachineTrouble::Lines => (
             "blocklist-lines",
             Level::Information,
@@ -116,37 +117,37 @@ fn of_list(trouble: MachineTrouble, words: &str, nodes: Vec<String>) -> Problem 
     };
     Problem {
         subject: file,
-        cause: short(why),
+        cause: short(reason),
         next,
         nodes,
         ..problem(id, level, sentence)
     }
 }
 
-/// What nodes found wrong with their machines.
+/// Returns the problems for the conditions that the `live` nodes report.
 pub(crate) fn machines<'a>(live: impl Iterator<Item = &'a Member>) -> Vec<Problem> {
     let mut problems = Vec::new();
-    // Who does not answer whom.
-    let mut cut: BTreeMap<&str, Vec<String>> = BTreeMap::new();
-    let mut lost = Vec::new();
-    // What is wrong with which list of blocked clients.
+    // Maps each unreachable peer to the nodes that cannot reach it.
+    let mut unreachable: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    let mut lost_addresses = Vec::new();
+    // Maps each address list error to the nodes that report it.
     let mut lists: BTreeMap<_, Vec<String>> = BTreeMap::new();
     for member in live {
         let id = &member.report.id;
-        for (trouble, words) in &member.report.troubles {
-            let (kind, sentence, cause, next) = match trouble {
+        for (condition, detail) in &member.report.troubles {
+            let (problem_id, sentence, cause, next) = match condition {
                 MachineTrouble::Disk => (
                     "disk-fails",
                     format!("The disk of {id} is not writable"),
-                    short(words),
+                    short(detail),
                     "`df -h` and `dmesg` on the node",
                 ),
                 MachineTrouble::Address => {
-                    lost.push(format!("{id} at "));
+                    lost_addresses.push(format!("{id} at "));
                     (
                         "address-lost",
                         format!("{id} has lost its IP address"),
-                        short(words),
+                        short(detail),
                         "restore the address, or update agent.toml on the node and restart the agent",
                     )
                 }
@@ -156,13 +157,13 @@ pub(crate) fn machines<'a>(live: impl Iterator<Item = &'a Member>) -> Vec<Proble
                     format!(
                         "{} is active, and {} is rejected",
                         member.report.address,
-                        short(words)
+                        short(detail)
                     ),
                     "give the duplicate its own node_id, certificate and data_dir",
                 ),
                 MachineTrouble::Keepalived => (
                     "address-not-served",
-                    format!("{id} cannot take over VIP {}", short(words)),
+                    format!("{id} cannot take over VIP {}", short(detail)),
                     "`hafleet agent vrrp` is not running on the node, so neither is keepalived".to_owned(),
                     "`apt install keepalived`, then `systemctl restart hafleet-vrrp` on the node",
                 ),
@@ -170,7 +171,7 @@ pub(crate) fn machines<'a>(live: impl Iterator<Item = &'a Member>) -> Vec<Proble
                     "lb-agent-user-unknown",
                     format!(
                         "lb_agent.users on {id} lists an invalid user: {}",
-                        short(words)
+                        short(detail)
                     ),
                     "The user does not exist on the node, or is a shared account such as `nobody`".to_owned(),
                     "correct the name in agent.toml or create the user, then restart the agent",
@@ -180,30 +181,30 @@ pub(crate) fn machines<'a>(live: impl Iterator<Item = &'a Member>) -> Vec<Proble
                     format!("Private keys are uploaded to {id} unencrypted"),
                     format!(
                         "elb.tls is false, so anyone who intercepts traffic to {} can read them",
-                        short(words)
+                        short(detail)
                     ),
                     "remove elb.tls from agent.toml on the node, then restart the agent",
                 ),
                 MachineTrouble::Port => (
                     "port-taken",
                     format!("{id} cannot bind all of its ports"),
-                    short(words),
+                    short(detail),
                     "`ss -ltnp` on the node shows which process uses the port; it is bound automatically once free",
                 ),
                 MachineTrouble::Tokens => (
                     "scrape-token-refused",
                     format!("{id} cannot use a token file for /metrics"),
-                    short(words),
+                    short(detail),
                     "create a new token on the node: `openssl rand -hex 32 | install -m 640 -g hafleet /dev/stdin FILE`",
                 ),
                 MachineTrouble::Path => {
-                    for other in words.split(", ") {
-                        cut.entry(other).or_default().push(id.to_string());
+                    for peer in detail.split(", ") {
+                        unreachable.entry(peer).or_default().push(id.to_string());
                     }
                     continue;
                 }
                 MachineTrouble::Lists | MachineTrouble::Lines => {
-                    let nodes = lists.entry((*trouble, words)).or_default();
+                    let nodes = lists.entry((*condition, detail)).or_default();
                     nodes.push(id.to_string());
                     continue;
                 }
@@ -220,7 +221,7 @@ pub(crate) fn machines<'a>(live: impl Iterator<Item = &'a Member>) -> Vec<Proble
                 | MachineTrouble::Ways => {
                     problems.push(Problem {
                         nodes: vec![id.to_string()],
-                        ..of_spec(*trouble, words)
+                        ..of_spec(*condition, detail)
                     });
                     continue;
                 }
@@ -230,23 +231,23 @@ pub(crate) fn machines<'a>(live: impl Iterator<Item = &'a Member>) -> Vec<Proble
                 nodes: vec![id.to_string()],
                 cause,
                 next: next.to_owned(),
-                ..problem(kind, Level::Warning, sentence)
+                ..problem(problem_id, Level::Warning, sentence)
             });
         }
     }
     let lists = lists.into_iter();
-    problems.extend(lists.map(|((trouble, words), nodes)| of_list(trouble, words, nodes)));
-    for (other, by) in cut {
-        // That is said already.
-        if lost.iter().any(|lost| other.starts_with(lost)) {
+    problems.extend(lists.map(|((condition, detail), nodes)| of_list(condition, detail, nodes)));
+    for (peer, reporters) in unreachable {
+        // `address-lost` already explains why this peer is unreachable.
+        if lost_addresses.iter().any(|lost_addresses| peer.starts_with(lost_addresses)) {
             continue;
         }
-        let verb = if by.len() == 1 { "is" } else { "are" };
-        let sentence = format!("{} {verb} unable to reach {}", named(&by), short(other));
+        let verb = if reporters.len() == 1 { "is" } else { "are" };
+        let sentence = format!("{} {verb} unable to reach {}", named(&reporters), short(peer));
         problems.push(Problem {
             cause: "Agent port unreachable; using another path".to_owned(),
             next: "allow the agent port in firewalls and security groups, and check routes".to_owned(),
-            nodes: by,
+            nodes: reporters,
             ..problem("path-cut", Level::Warning, sentence)
         });
     }

@@ -1,7 +1,7 @@
-//! What is wrong with the fleet: one judgement, which status, checks and metrics tell in the same words.
+//! Fleet health. Problems are derived in one place, so that status, checks and metrics agree.
 //!
-//! Each agent looks at its own HAProxy ([`backend_monitor`] at backends, [`route_monitor`] at tests of routes) and reports what is not as it should be.
-//! Whoever is asked judges everybody's reports ([`problems`], with a file for each subject) and asks nobody.
+//! Each agent monitors its own HAProxy ([`backend_monitor`], [`route_monitor`], [`traffic`]) and gossips the results.
+//! Any agent can then derive [`problems`] from the reports of all nodes without contacting them.
 
 pub(crate) mod activity;
 mod addresses;

@@ -1,4 +1,4 @@
-//! What operators did by hand, and may have forgotten.
+//! Problems that remind operators of drains, server overrides and rollouts.
 
 use std::collections::BTreeMap;
 
@@ -8,9 +8,9 @@ use hafleet_query::{Level, Problem};
 
 use super::problems::{HOUR_MS, Scene, at, named, problem, short, span};
 
-/// What has no end and is older was forgotten.
+/// The age at which an override without an expiry is assumed to be forgotten.
 pub(super) const FORGOTTEN_MS: i64 = 24 * HOUR_MS;
-/// A drain that ends within so long is worth a word, if it was for at least an hour.
+/// How long before its expiry a drain is reported, if its total duration is at least an hour.
 const ENDING_MS: i64 = 15 * 60_000;
 
 fn by(provenance: &Provenance) -> String {
@@ -32,7 +32,7 @@ impl Scene<'_> {
             .collect()
     }
 
-    /// That nodes run another spec than the fleet's.
+    /// Reports a rollout in progress. It becomes a warning once it has been paused for an hour.
     fn rollout(&self) -> Option<Problem> {
         let rollout = self.overrides.rollout_beside(self.spec?.stamp.digest)?;
         let provenance = &rollout.provenance;
@@ -42,14 +42,14 @@ impl Scene<'_> {
         let nodes: Vec<_> = rollout.nodes.iter().map(ToString::to_string).collect();
         let paused = rollout.paused();
         let paused = paused.map(|(since_ms, reason)| {
-            let waited = self.now_ms.saturating_sub(since_ms);
-            (waited, since_ms, reason)
+            let paused_ms = self.now_ms.saturating_sub(since_ms);
+            (paused_ms, since_ms, reason)
         });
-        if let Some((waited, since_ms, reason)) = paused.filter(|(waited, ..)| *waited > HOUR_MS) {
+        if let Some((paused_ms, since_ms, reason)) = paused.filter(|(paused_ms, ..)| *paused_ms > HOUR_MS) {
             let sentence = format!(
                 "The rollout on {} has been paused for {} and needs manual action",
                 named(&nodes),
-                span(waited)
+                span(paused_ms)
             );
             return Some(Problem {
                 nodes,
@@ -59,16 +59,16 @@ impl Scene<'_> {
                 ..problem("rollout-waits", Level::Warning, sentence)
             });
         }
-        let tries = if nodes.len() == 1 { "runs" } else { "run" };
-        let left = provenance.until_ms?.saturating_sub(self.now_ms);
+        let verb = if nodes.len() == 1 { "runs" } else { "run" };
+        let remaining_ms = provenance.until_ms?.saturating_sub(self.now_ms);
         let names = named(&nodes);
         let sentence = match &rollout.plan {
             Some(plan) => format!(
-                "{names} {tries} a canary spec: wave {} of {}",
+                "{names} {verb} a canary spec: wave {} of {}",
                 plan.wave + 1,
                 plan.rules.waves.len()
             ),
-            None => format!("{names} {tries} a canary spec, which expires in {}", span(left)),
+            None => format!("{names} {verb} a canary spec, which expires in {}", span(remaining_ms)),
         };
         Some(Problem {
             nodes,
@@ -79,31 +79,31 @@ impl Scene<'_> {
         })
     }
 
-    /// That the fleet has taken a spec back, until there is another one, for a day.
+    /// Reports an automatic rollback for a day, or until the next spec or rollout.
     fn taken_back(&self) -> Option<Problem> {
-        let tried = self.overrides.tried.as_ref().filter(|one| one.does_harm)?;
-        let is_old = self.now_ms.saturating_sub(tried.at_ms) > FORGOTTEN_MS;
-        let is_answered =
-            self.spec?.written_at_ms > tried.at_ms || self.overrides.rollout.is_some();
-        if is_old || is_answered {
+        let rollback = self.overrides.tried.as_ref().filter(|rollback| rollback.does_harm)?;
+        let is_old = self.now_ms.saturating_sub(rollback.at_ms) > FORGOTTEN_MS;
+        let is_superseded =
+            self.spec?.written_at_ms > rollback.at_ms || self.overrides.rollout.is_some();
+        if is_old || is_superseded {
             return None;
         }
-        let nodes: Vec<_> = tried.nodes.iter().map(ToString::to_string).collect();
+        let nodes: Vec<_> = rollback.nodes.iter().map(ToString::to_string).collect();
         let sentence = format!(
             "The canary spec by {} on {} was rolled back",
-            tried.provenance.author,
+            rollback.provenance.author,
             named(&nodes)
         );
         Some(Problem {
             nodes,
-            since: at(tried.at_ms),
-            cause: short(&tried.reason),
+            since: at(rollback.at_ms),
+            cause: short(&rollback.reason),
             next: "hafleet rollout".to_owned(),
             ..problem("rollout-taken-back", Level::Warning, sentence)
         })
     }
 
-    /// Servers that somebody took out of service long ago, by their backends.
+    /// Reports, per backend, the servers that have been manually out of service for over a day with no expiry.
     fn forgotten_servers(&self) -> Vec<Problem> {
         let mut backends: BTreeMap<&str, Vec<(&str, &Provenance)>> = BTreeMap::new();
         for (path, server) in &self.overrides.servers {
@@ -116,15 +116,15 @@ impl Scene<'_> {
             }
         }
         let problems = backends.into_iter().filter_map(|(backend, servers)| {
-            let (_, oldest) = servers.iter().min_by_key(|(_, by)| by.since_ms)?;
+            let (_, oldest) = servers.iter().min_by_key(|(_, provenance)| provenance.since_ms)?;
             let names: Vec<_> = servers.iter().map(|(name, _)| (*name).to_owned()).collect();
-            let (have, next) = match names.as_slice() {
+            let (verb, next) = match names.as_slice() {
                 [name] => ("has", format!("hafleet server ready {backend}/{name}")),
                 _ => ("have", "hafleet overrides list".to_owned()),
             };
             let age = span(self.now_ms.saturating_sub(oldest.since_ms));
             let sentence = format!(
-                "{} of {backend} {have} been out of service for {age}, with no expiry",
+                "{} of {backend} {verb} been out of service for {age}, with no expiry",
                 named(&names)
             );
             Some(Problem {
@@ -151,11 +151,11 @@ impl Scene<'_> {
                 if until.saturating_sub(self.now_ms) < ENDING_MS
                     && until.saturating_sub(drain.since_ms) >= HOUR_MS =>
             {
-                let left = span(until.saturating_sub(self.now_ms));
+                let remaining = span(until.saturating_sub(self.now_ms));
                 (
                     "drain-ends",
                     Level::Information,
-                    format!("The drain of {node} expires in {left}"),
+                    format!("The drain of {node} expires in {remaining}"),
                     format!("hafleet node drain {node} --for 1h"),
                 )
             }

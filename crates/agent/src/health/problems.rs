@@ -1,7 +1,7 @@
-//! The judgement: everybody's reports in, problems out. Pure.
+//! Derives the problems of `hafleet status` from the reports of all nodes. Performs no I/O.
 //!
-//! A dead node is one problem, and not one for everything that it had; a fleet without a majority is one, whoever is missing.
-//! Each problem names the next thing to type.
+//! Each root cause yields one problem: a dead node's stale report is ignored, and a lost quorum replaces the problems
+//! of the missing nodes. Every problem suggests the next command to run.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -20,32 +20,32 @@ use super::backends;
 use super::machines::machines;
 
 pub(super) const HOUR_MS: i64 = 3_600_000;
-/// The most nodes, and servers, that a sentence names.
+/// The maximum number of nodes or servers listed in a message.
 const NAMED: usize = 4;
-/// The longest cause, in characters.
+/// The maximum length of a cause, in characters.
 const MAX_CAUSE: usize = 160;
 
-/// What is judged.
+/// The fleet state from which problems are derived.
 pub(crate) struct Scene<'a> {
     pub(crate) view: &'a View,
-    /// What operators did by hand and still holds.
+    /// The overrides that have not expired.
     pub(crate) overrides: &'a Overrides,
-    /// The newest spec.
+    /// The header of the latest spec.
     pub(crate) spec: Option<&'a Header>,
-    /// The newest spec that had changed a backend, or what all share, when something began with it (in milliseconds since 1970).
+    /// Finds the latest spec that changed a backend, or shared settings, before the given Unix time in milliseconds.
     pub(crate) changed: &'a dyn Fn(&str, i64) -> Option<Header>,
-    /// Specs that lost in a conflict.
+    /// Specs that were superseded in a conflict, newest first.
     pub(crate) lost: &'a [Header],
-    /// Those of the spec that move within own networks.
+    /// The VIPs in the spec.
     pub(crate) addresses: &'a [IpAddr],
-    /// Whether the fleet has an issuer, by which nodes renew their certificates.
+    /// Whether the fleet has an intermediate CA to renew node certificates.
     pub(crate) has_issuer: bool,
-    /// The certificate of whoever asks, if that is somebody.
+    /// The caller's certificate, if the status is requested over RPC.
     pub(crate) caller: Option<&'a CertificateFacts>,
     pub(crate) now_ms: i64,
 }
 
-/// What is wrong, the worst first, of equally bad ones the oldest.
+/// Returns all problems, sorted by descending severity and then oldest first.
 pub(crate) fn judge(scene: &Scene<'_>) -> Vec<Problem> {
     let mut problems = scene.cluster();
     problems.extend(scene.load_balancers());
@@ -56,14 +56,14 @@ pub(crate) fn judge(scene: &Scene<'_>) -> Vec<Problem> {
     problems.extend(scene.agents());
     problems.extend(scene.by_hand());
     let age = |problem: &Problem| problem.since.unwrap_or(Timestamp::MAX);
-    problems.sort_by(|one, other| {
-        let by_level = other.level.cmp(&one.level);
-        by_level.then_with(|| age(one).cmp(&age(other)))
+    problems.sort_by(|left, right| {
+        let by_level = right.level.cmp(&left.level);
+        by_level.then_with(|| age(left).cmp(&age(right)))
     });
     problems
 }
 
-/// The beginnings of a problem.
+/// Creates a problem with only its ID, severity and summary set.
 pub(super) fn problem(id: &str, level: Level, sentence: String) -> Problem {
     Problem {
         id: id.to_owned(),
@@ -82,7 +82,7 @@ pub(super) fn ids(members: &[&Member]) -> Vec<String> {
     ids.collect()
 }
 
-/// "lb1, lb2, lb3, lb4 and 6 more".
+/// Formats a list such as "lb1, lb2, lb3, lb4 and 6 more".
 pub(crate) fn named(names: &[String]) -> String {
     abridged(names, NAMED)
 }
@@ -98,7 +98,7 @@ pub(super) fn at(ms: i64) -> Option<Timestamp> {
     Timestamp::from_millisecond(ms).ok()
 }
 
-/// How long `ms` milliseconds are, in words.
+/// Formats a duration such as "2 min". Negative values count as zero.
 pub(super) fn span(ms: i64) -> String {
     figures::span(ms.max(0).unsigned_abs() / 1_000)
 }
@@ -112,7 +112,7 @@ impl<'a> Scene<'a> {
         self.view.live()
     }
 
-    /// Live nodes with an HAProxy.
+    /// Returns the live nodes that are not witnesses.
     pub(super) fn balancers(&self) -> impl Iterator<Item = &'a Member> {
         self.live().filter(|member| !member.report.is_witness)
     }
@@ -121,7 +121,7 @@ impl<'a> Scene<'a> {
         self.overrides.nodes.contains_key(&report.id)
     }
 
-    /// Who is missing, and whether anything can be written.
+    /// Reports a lost quorum, unreachable nodes and a missing leader.
     fn cluster(&self) -> Vec<Problem> {
         let dead: Vec<_> = self
             .counted()
@@ -136,10 +136,10 @@ impl<'a> Scene<'a> {
                 "No quorum: {live} of {known} known nodes are live, {needed} required; changes are blocked"
             );
             let (cause, next) = match self.refusal(&dead) {
-                Some((own, refusal)) => (
-                    short(refusal),
+                Some((local_id, rejection)) => (
+                    short(rejection),
                     format!(
-                        "hafleet node token {own} on another node, then `hafleet init --join HOST` here"
+                        "hafleet node token {local_id} on another node, then `hafleet init --join HOST` here"
                     ),
                 ),
                 None if self.view.lacks_admitted_members() => (
@@ -170,7 +170,7 @@ impl<'a> Scene<'a> {
         problems
     }
 
-    /// This node, and why others do not take its certificate, if that is what keeps them apart.
+    /// Returns this node's ID and the reason, if a peer rejects this node's certificate.
     fn refusal(&self, dead: &[&'a Member]) -> Option<(&'a NodeId, &'a str)> {
         let refusal = dead.iter().find_map(|member| match &member.link {
             Some(LinkState::Unreachable {
@@ -190,14 +190,14 @@ impl<'a> Scene<'a> {
             Liveness::Dead { reason } | Liveness::Suspect { reason } => reason,
             Liveness::Live => "",
         };
-        let serves = match member.report.is_witness {
+        let impact = match member.report.is_witness {
             true => "This witness counts toward the quorum".to_owned(),
             false => "Its HAProxy may still be serving, but receives no changes".to_owned(),
         };
         Problem {
             nodes: vec![id.to_string()],
             since: at(member.last_seen_ms),
-            cause: serves,
+            cause: impact,
             next: match &member.link {
                 Some(LinkState::Unreachable {
                     refused_by: Some(Side::Us),
@@ -219,12 +219,12 @@ impl<'a> Scene<'a> {
         }
     }
 
-    /// What agents lack.
+    /// Reports clock skew, telemetry failures, node conditions, ineligible leaders, version skew and conflicts.
     fn agents(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
         for (id, ahead_s) in clocks::apart(self.view) {
             let direction = if ahead_s < 0 { "behind" } else { "ahead of" };
-            let apart = span(
+            let skew = span(
                 i64::try_from(ahead_s.unsigned_abs())
                     .unwrap_or(i64::MAX)
                     .saturating_mul(1_000),
@@ -236,7 +236,7 @@ impl<'a> Scene<'a> {
                 ..problem(
                     "clock-apart",
                     Level::Warning,
-                    format!("The clock of {id} is {apart} {direction} the other nodes"),
+                    format!("The clock of {id} is {skew} {direction} the other nodes"),
                 )
             });
         }
@@ -246,7 +246,7 @@ impl<'a> Scene<'a> {
                 ("metrics-not-sent", "metrics", &report.unsent_figures),
                 ("traces-not-sent", "traces", &report.unsent_traces),
             ];
-            for (problem_id, what, error) in unsent {
+            for (problem_id, signal, error) in unsent {
                 let Some(error) = error else { continue };
                 let id = &report.id;
                 problems.push(Problem {
@@ -256,7 +256,7 @@ impl<'a> Scene<'a> {
                     ..problem(
                         problem_id,
                         Level::Information,
-                        format!("{id} cannot send its {what}"),
+                        format!("{id} cannot send its {signal}"),
                     )
                 });
             }
@@ -268,24 +268,24 @@ impl<'a> Scene<'a> {
         problems
     }
 
-    /// One node that can lead is no spare.
+    /// Warns if at most one node can be leader, so that leadership cannot fail over.
     fn unfit(&self) -> Option<Problem> {
         let live: Vec<_> = self.live().collect();
-        let unfit: Vec<_> = live
+        let ineligible: Vec<_> = live
             .iter()
             .copied()
             .filter(|member| member.report.unfit.is_some())
             .collect();
-        let fit = live.len() - unfit.len();
-        let reason = unfit.first()?.report.unfit.as_deref()?;
-        (live.len() > 2 && fit <= 1).then(|| Problem {
-            nodes: ids(&unfit),
-            cause: format!("{}: {}", named(&ids(&unfit)), short(reason)),
+        let eligible = live.len() - ineligible.len();
+        let reason = ineligible.first()?.report.unfit.as_deref()?;
+        (live.len() > 2 && eligible <= 1).then(|| Problem {
+            nodes: ids(&ineligible),
+            cause: format!("{}: {}", named(&ids(&ineligible)), short(reason)),
             next: "hafleet node list".to_owned(),
             ..problem(
                 "cannot-lead",
                 Level::Warning,
-                format!("Only {fit} of {} nodes can be leader", live.len()),
+                format!("Only {eligible} of {} nodes can be leader", live.len()),
             )
         })
     }
@@ -297,11 +297,11 @@ impl<'a> Scene<'a> {
             nodes.push(member.report.id.to_string());
         }
         (by_version.len() > 1).then(|| {
-            let told = by_version
+            let groups = by_version
                 .iter()
                 .map(|(version, nodes)| format!("{} on {version}", named(nodes)));
             Problem {
-                cause: told.collect::<Vec<_>>().join("; "),
+                cause: groups.collect::<Vec<_>>().join("; "),
                 next: "finish the upgrade within a day".to_owned(),
                 ..problem(
                     "versions-apart",

@@ -1,11 +1,11 @@
-//! Certificates among the problems.
+//! Tests of certificate problems.
 
 use super::*;
 
-/// With an issuer a certificate gets so far only if its node could not renew it.
+/// With an intermediate CA, a certificate gets this close to expiry only if renewal fails.
 #[test]
-fn certificates_are_told_of_when_nobody_renews_them() {
-    let lasting = |days_left: i64, has_issuer| {
+fn unrenewed_node_certificates_are_reported() {
+    let problems_at = |days_left: i64, has_issuer| {
         let (mut view, spec) = fleet();
         let report = Arc::make_mut(&mut view.members[1].report);
         report.certificate = Some(CertificateState {
@@ -25,35 +25,35 @@ fn certificates_are_told_of_when_nobody_renews_them() {
             caller: None,
             now_ms: NOW,
         });
-        let told = problems.into_iter().map(|problem| {
-            let by_issuer = problem.next.starts_with("hafleet pki intermediate");
-            (problem.id, problem.level, by_issuer)
+        let summaries = problems.into_iter().map(|problem| {
+            let suggests_ca = problem.next.starts_with("hafleet pki intermediate");
+            (problem.id, problem.level, suggests_ca)
         });
-        told.collect::<Vec<_>>()
+        summaries.collect::<Vec<_>>()
     };
-    let ends = "identity-ends".to_owned();
-    assert_eq!(lasting(10, true), []);
-    assert_eq!(lasting(7, true), [(ends.clone(), Level::Warning, false)]);
-    assert_eq!(lasting(7, false), [(ends, Level::Warning, true)]);
-    let none = "no-issuer".to_owned();
-    assert_eq!(lasting(10, false), [(none, Level::Information, true)]);
+    let expiring = "identity-ends".to_owned();
+    assert_eq!(problems_at(10, true), []);
+    assert_eq!(problems_at(7, true), [(expiring.clone(), Level::Warning, false)]);
+    assert_eq!(problems_at(7, false), [(expiring, Level::Warning, true)]);
+    let missing_ca = "no-issuer".to_owned();
+    assert_eq!(problems_at(10, false), [(missing_ca, Level::Information, true)]);
 }
 
 #[test]
-fn a_certificate_that_clients_refuse_is_one_problem_on_all_nodes() {
+fn certificate_problems_are_merged_across_nodes() {
     let (mut view, spec) = fleet();
     for member in &mut view.members {
         let served = &mut Arc::make_mut(&mut member.report).served;
-        let ending = |name: &str, not_after_ms| EndingCertificate {
+        let expiring = |name: &str, not_after_ms| EndingCertificate {
             name: name.into(),
             is_fleets: name != "/etc/ssl/old.pem",
             is_renewed: name == "www.example.com",
             not_after_ms,
         };
         served.ending = vec![
-            ending("shop.pem", NOW - HOUR_MS),
-            ending("/etc/ssl/old.pem", NOW + 48 * HOUR_MS),
-            ending("www.example.com", NOW + 48 * HOUR_MS),
+            expiring("shop.pem", NOW - HOUR_MS),
+            expiring("/etc/ssl/old.pem", NOW + 48 * HOUR_MS),
+            expiring("www.example.com", NOW + 48 * HOUR_MS),
         ];
         served.nameless = vec![NamelessFrontend {
             frontend: "web".into(),
@@ -94,10 +94,10 @@ fn a_certificate_that_clients_refuse_is_one_problem_on_all_nodes() {
 }
 
 #[test]
-fn whoever_asks_is_told_when_their_own_certificate_ends_soon() {
+fn caller_is_warned_of_own_certificate_expiry() {
     let (view, spec) = fleet();
-    let told = |days_left: i64| {
-        let at = |days: i64| Timestamp::from_millisecond(NOW + days * 24 * HOUR_MS).unwrap();
+    let problems_at = |days_left: i64| {
+        let in_days = |days: i64| Timestamp::from_millisecond(NOW + days * 24 * HOUR_MS).unwrap();
         let caller = CertificateFacts {
             is_temporary: false,
             identity: Some(Identity {
@@ -108,14 +108,14 @@ fn whoever_asks_is_told_when_their_own_certificate_ends_soon() {
                 },
             }),
             subject: String::new(),
-            not_before: at(days_left - 365),
-            not_after: at(days_left),
+            not_before: in_days(days_left - 365),
+            not_after: in_days(days_left),
             sans: Vec::new(),
             addresses: Vec::new(),
             is_authority: false,
             serial: Serial::new(&[1]),
             issuer: String::new(),
-            held_since: at(days_left - 365),
+            held_since: in_days(days_left - 365),
         };
         let problems = judged_as(&Scene {
             view: &view,
@@ -128,12 +128,12 @@ fn whoever_asks_is_told_when_their_own_certificate_ends_soon() {
             caller: Some(&caller),
             now_ms: NOW,
         });
-        let told = problems
+        let pairs = problems
             .into_iter()
             .map(|problem| (problem.id, problem.sentence));
-        told.collect::<Vec<_>>()
+        pairs.collect::<Vec<_>>()
     };
-    assert_eq!(told(40), []);
-    let words = "Your certificate expires in 20 days".to_owned();
-    assert_eq!(told(20), [(Problem::OF_CALLER.to_owned(), words)]);
+    assert_eq!(problems_at(40), []);
+    let expected = "Your certificate expires in 20 days".to_owned();
+    assert_eq!(problems_at(20), [(Problem::OF_CALLER.to_owned(), expected)]);
 }

@@ -52,7 +52,7 @@ fn member(number: u8) -> Member {
     }
 }
 
-/// Three nodes that run spec 4.32, written two minutes and a half ago.
+/// Returns three nodes that run spec 4.32, which was written 150 s ago.
 fn fleet() -> (View, Header) {
     let leader = NodeId::new("lb1").unwrap();
     let view = View {
@@ -82,7 +82,7 @@ fn fleet() -> (View, Header) {
     (view, spec)
 }
 
-/// The problems, each of which the book explains.
+/// Returns the problems and asserts that the manual documents each of them.
 fn judged(view: &View, spec: &Header, overrides: &Overrides) -> Vec<Problem> {
     judged_as(&Scene {
         view,
@@ -97,21 +97,21 @@ fn judged(view: &View, spec: &Header, overrides: &Overrides) -> Vec<Problem> {
     })
 }
 
-fn judged_as(scene: &Scene<'_>) -> Vec<Problem> {
-    let problems = judge(scene);
-    let book = include_str!("../../../../docs/src/problems.md");
+fn judged_as(snapshot: &Scene<'_>) -> Vec<Problem> {
+    let problems = judge(snapshot);
+    let manual = include_str!("../../../../docs/src/problems.md");
     for Problem { id, .. } in &problems {
-        assert!(book.contains(&format!("\n## {id}\n")), "{id}");
+        assert!(manual.contains(&format!("\n## {id}\n")), "{id}");
     }
     problems
 }
 
 fn told(view: &View, spec: &Header) -> Vec<(String, String)> {
     let problems = judged(view, spec, &Overrides::default());
-    let told = problems
+    let pairs = problems
         .into_iter()
         .map(|problem| (problem.id, problem.sentence));
-    told.collect()
+    pairs.collect()
 }
 
 fn trouble(backend: &str, is_down: bool, down: &[&str], since_ms: i64) -> BackendTrouble {
@@ -126,24 +126,24 @@ fn trouble(backend: &str, is_down: bool, down: &[&str], since_ms: i64) -> Backen
     }
 }
 
-fn with(view: &mut View, nodes: &[usize], trouble: &BackendTrouble) {
+fn with(view: &mut View, nodes: &[usize], failure: &BackendTrouble) {
     for node in nodes {
         let report = Arc::make_mut(&mut view.members[*node].report);
         report.backends = TroubledBackends {
-            worst: vec![trouble.clone()],
+            worst: vec![failure.clone()],
             more: 0,
         };
     }
 }
 
 #[test]
-fn a_fleet_in_order_has_no_problems() {
+fn healthy_fleet_has_no_problems() {
     let (view, spec) = fleet();
     assert_eq!(told(&view, &spec), []);
 }
 
 #[test]
-fn a_backend_that_a_new_spec_took_down_names_the_way_back() {
+fn outage_after_spec_change_suggests_rollback() {
     let (mut view, spec) = fleet();
     let down = trouble("site", true, &["s1", "s2"], NOW - 146_000);
     with(&mut view, &[0, 1, 2], &down);
@@ -161,7 +161,7 @@ fn a_backend_that_a_new_spec_took_down_names_the_way_back() {
         "s1, s2: Layer4 connection problem: Connection refused. Started 4 s after spec 4.32"
     );
     assert_eq!(problem.next, "hafleet rollback 4.31 --wait 30s");
-    // What the spec did not change is not put down to it.
+    // A spec that did not change the backend is not blamed.
     let problems = judged_as(&Scene {
         view: &view,
         overrides: &Overrides::default(),
@@ -175,7 +175,7 @@ fn a_backend_that_a_new_spec_took_down_names_the_way_back() {
     });
     assert_eq!(problems[0].next, "hafleet server list site");
     assert!(!problems[0].cause.contains("after spec"), "{problems:?}");
-    // Long after the change it is no reason to go back.
+    // An outage that starts long after the change does not suggest a rollback.
     let old = trouble("site", true, &["s1", "s2"], NOW);
     with(&mut view, &[0, 1, 2], &old);
     let problems = judged(&view, &spec, &Overrides::default());
@@ -183,7 +183,7 @@ fn a_backend_that_a_new_spec_took_down_names_the_way_back() {
 }
 
 #[test]
-fn one_load_balancer_that_sees_servers_down_is_told_from_servers_that_are() {
+fn local_and_fleet_wide_server_failures_are_distinguished() {
     let (mut view, spec) = fleet();
     with(&mut view, &[2], &trouble("site", false, &["s1"], 0));
     let alone = (
@@ -206,14 +206,14 @@ fn one_load_balancer_that_sees_servers_down_is_told_from_servers_that_are() {
 }
 
 #[test]
-fn a_dead_node_is_one_problem_and_so_is_a_lost_majority() {
+fn dead_node_and_lost_quorum_are_one_problem_each() {
     let (mut view, spec) = fleet();
     with(&mut view, &[2], &trouble("site", true, &["s1"], 0));
     view.members[2].liveness = Liveness::Dead {
         reason: "nothing listens on its port".into(),
     };
-    let silent = "lb3 is unreachable: nothing listens on its port";
-    assert_eq!(told(&view, &spec), [("node-silent".into(), silent.into())]);
+    let expected = "lb3 is unreachable: nothing listens on its port";
+    assert_eq!(told(&view, &spec), [("node-silent".into(), expected.into())]);
     view.leadership.leader = None;
     let problems = told(&view, &spec);
     assert!(problems.iter().any(|(id, _)| id == "no-leader"));
@@ -230,19 +230,19 @@ fn a_dead_node_is_one_problem_and_so_is_a_lost_majority() {
 }
 
 #[test]
-fn a_node_whom_the_others_refuse_is_told_how_it_gets_back() {
+fn rejected_node_is_advised_to_rejoin() {
     let (mut view, spec) = fleet();
     for member in &mut view.members[1..] {
-        let refused = ConnectError::RefusedByThem {
+        let error = ConnectError::RefusedByThem {
             target: member.report.address.to_string(),
             refusal: Refusal::Revoked,
         };
         member.liveness = Liveness::Dead {
-            reason: refused.to_string(),
+            reason: error.to_string(),
         };
         member.link = Some(LinkState::Unreachable {
             since: std::time::Instant::now(),
-            reason: refused.to_string(),
+            reason: error.to_string(),
             refused_by: Some(Side::Them),
         });
     }
@@ -255,18 +255,18 @@ fn a_node_whom_the_others_refuse_is_told_how_it_gets_back() {
 }
 
 #[test]
-fn restarting_is_no_advice_for_a_node_whose_certificate_is_refused() {
+fn rejected_peer_needs_rejoin_instead_of_restart() {
     let (mut view, spec) = fleet();
-    let refused = ConnectError::RefusedByUs {
+    let error = ConnectError::RefusedByUs {
         target: view.members[2].report.address.to_string(),
         refusal: Refusal::Revoked,
     };
     view.members[2].liveness = Liveness::Dead {
-        reason: refused.to_string(),
+        reason: error.to_string(),
     };
     view.members[2].link = Some(LinkState::Unreachable {
         since: std::time::Instant::now(),
-        reason: refused.to_string(),
+        reason: error.to_string(),
         refused_by: Some(Side::Us),
     });
     let problems = judged(&view, &spec, &Overrides::default());
@@ -278,7 +278,7 @@ fn restarting_is_no_advice_for_a_node_whose_certificate_is_refused() {
 }
 
 #[test]
-fn the_worst_comes_first_and_drains_are_information_until_they_are_forgotten() {
+fn problems_sort_by_severity_and_stale_drains_warn() {
     let (mut view, spec) = fleet();
     let report = Arc::make_mut(&mut view.members[1].report);
     report.data_plane.health = DataPlaneHealth::Down;
@@ -311,14 +311,14 @@ fn the_worst_comes_first_and_drains_are_information_until_they_are_forgotten() {
 }
 
 #[test]
-fn a_spec_that_was_taken_back_is_told_until_there_is_another_or_a_day_is_over() {
+fn rollback_is_reported_for_a_day_or_until_next_spec() {
     let (view, mut spec) = fleet();
-    let tried = |at_ms, does_harm| TakenBack {
+    let rollback = |at_ms, is_regression| TakenBack {
         spec: Digest::of(b"tried"),
         nodes: [NodeId::new("lb3").unwrap()].into(),
         at_ms,
         reason: "lb3 answers 5xx on web: 20 of 90 requests, there 0 of 210".into(),
-        does_harm,
+        does_harm: is_regression,
         is_aborted: false,
         provenance: Provenance {
             author: "ada".into(),
@@ -327,27 +327,27 @@ fn a_spec_that_was_taken_back_is_told_until_there_is_another_or_a_day_is_over() 
             until_ms: None,
         },
     };
-    let told = |spec: &Header, tried| {
+    let summary = |spec: &Header, rollback| {
         let overrides = Overrides {
-            tried: Some(tried),
+            tried: Some(rollback),
             ..Overrides::default()
         };
         let problems = judged(&view, spec, &overrides);
         problems.first().map(|problem| problem.sentence.clone())
     };
     spec.written_at_ms = NOW - 2 * FORGOTTEN_MS;
-    let words = "The canary spec by ada on lb3 was rolled back";
-    assert_eq!(told(&spec, tried(NOW - 9, true)).as_deref(), Some(words));
-    assert_eq!(told(&spec, tried(NOW - 9, false)), None);
-    assert_eq!(told(&spec, tried(NOW - FORGOTTEN_MS - 1, true)), None);
+    let expected = "The canary spec by ada on lb3 was rolled back";
+    assert_eq!(summary(&spec, rollback(NOW - 9, true)).as_deref(), Some(expected));
+    assert_eq!(summary(&spec, rollback(NOW - 9, false)), None);
+    assert_eq!(summary(&spec, rollback(NOW - FORGOTTEN_MS - 1, true)), None);
     spec.written_at_ms = NOW - 1;
-    assert_eq!(told(&spec, tried(NOW - 9, true)), None);
+    assert_eq!(summary(&spec, rollback(NOW - 9, true)), None);
 }
 
 #[test]
-fn a_rollout_that_waits_for_a_person_is_a_warning_after_an_hour() {
+fn paused_rollout_warns_after_an_hour() {
     let (view, spec) = fleet();
-    let told = |paused_ms: i64| {
+    let first_problem = |paused_ms: i64| {
         let mut change = rollout::Change::between("a", "b");
         change.of = spec.stamp.digest;
         let mut rollout = Rollout {
@@ -373,16 +373,16 @@ fn a_rollout_that_waits_for_a_person_is_a_warning_after_an_hour() {
         let problems = judged(&view, &spec, &overrides);
         problems
             .first()
-            .map(|one| (one.id.clone(), one.cause.clone()))
+            .map(|problem| (problem.id.clone(), problem.cause.clone()))
     };
-    let told = |paused_ms| told(paused_ms).unwrap();
-    assert_eq!(told(HOUR_MS - 1).0, "rollout");
-    let waits = ("rollout-waits".to_owned(), "bob paused it".to_owned());
-    assert_eq!(told(HOUR_MS + 1), waits);
+    let first_problem = |paused_ms| first_problem(paused_ms).unwrap();
+    assert_eq!(first_problem(HOUR_MS - 1).0, "rollout");
+    let expected = ("rollout-waits".to_owned(), "bob paused it".to_owned());
+    assert_eq!(first_problem(HOUR_MS + 1), expected);
 }
 
 #[test]
-fn a_node_that_refuses_or_lags_is_told_with_what_it_runs() {
+fn failed_or_lagging_node_shows_running_revision() {
     let (mut view, spec) = fleet();
     let report = Arc::make_mut(&mut view.members[1].report);
     report.apply = ApplyState::Failed {
@@ -397,7 +397,7 @@ fn a_node_that_refuses_or_lags_is_told_with_what_it_runs() {
     };
     let mut sentences: Vec<_> = told(&view, &spec)
         .into_iter()
-        .map(|(_, words)| words)
+        .map(|(_, sentence)| sentence)
         .collect();
     sentences.sort();
     let expected = [
@@ -407,23 +407,23 @@ fn a_node_that_refuses_or_lags_is_told_with_what_it_runs() {
     assert_eq!(sentences, expected);
 }
 
-/// What is told first of each problem.
+/// Returns the ID, severity and summary of each problem.
 fn summaries(problems: &[Problem]) -> Vec<(&str, Level, &str)> {
     let problems = problems.iter();
     problems
-        .map(|one| (&*one.id, one.level, &*one.sentence))
+        .map(|problem| (&*problem.id, problem.level, &*problem.sentence))
         .collect()
 }
 
 #[test]
-fn what_an_agents_file_should_not_say_is_told() {
+fn questionable_agent_settings_are_reported() {
     let (mut view, spec) = fleet();
-    let words = [
+    let details = [
         (MachineTrouble::Users, "deploi"),
         (MachineTrouble::Clear, "192.0.2.12:7442"),
     ];
-    let words = words.map(|(kind, words)| (kind, words.to_owned()));
-    Arc::make_mut(&mut view.members[1].report).troubles = words.into();
+    let details = details.map(|(kind, details)| (kind, details.to_owned()));
+    Arc::make_mut(&mut view.members[1].report).troubles = details.into();
     let problems = judged(&view, &spec, &Overrides::default());
     let expected = [
         (
@@ -441,9 +441,9 @@ fn what_an_agents_file_should_not_say_is_told() {
 }
 
 #[test]
-fn what_the_leader_cannot_publish_or_find_is_said_by_whoever_is_asked() {
+fn leader_dns_and_discovery_failures_are_reported() {
     let (mut view, spec) = fleet();
-    let words = [
+    let details = [
         (
             MachineTrouble::Unpublished,
             "www.example.com and 2 more: Route53 has no zone of that name",
@@ -453,11 +453,11 @@ fn what_the_leader_cannot_publish_or_find_is_said_by_whoever_is_asked() {
             "ec2: there are no credentials: the instance has no role",
         ),
     ];
-    let words = words.map(|(kind, words)| (kind, words.to_owned()));
+    let details = details.map(|(kind, details)| (kind, details.to_owned()));
     let leader = &mut view.members[0];
-    Arc::make_mut(&mut leader.report).troubles = words.into();
+    Arc::make_mut(&mut leader.report).troubles = details.into();
     let problems = judged(&view, &spec, &Overrides::default());
-    let found: Vec<_> = problems
+    let actual: Vec<_> = problems
         .iter()
         .map(|problem| (problem.id.as_str(), problem.level, problem.cause.as_str()))
         .collect();
@@ -473,7 +473,7 @@ fn what_the_leader_cannot_publish_or_find_is_said_by_whoever_is_asked() {
             "there are no credentials: the instance has no role",
         ),
     ];
-    assert_eq!(found, expected);
+    assert_eq!(actual, expected);
     assert_eq!(
         problems[0].sentence,
         "No DNS records: www.example.com and 2 more"
@@ -481,15 +481,15 @@ fn what_the_leader_cannot_publish_or_find_is_said_by_whoever_is_asked() {
 }
 
 #[test]
-fn what_helps_fits_what_is_wrong_with_haproxy() {
+fn remedy_matches_haproxy_failure() {
     let (mut view, spec) = fleet();
     let next = |view: &mut View, data_plane: DataPlane| {
         Arc::make_mut(&mut view.members[1].report).data_plane = data_plane;
         let problems = judged(view, &spec, &Overrides::default());
-        let told = problems
+        let remedies = problems
             .into_iter()
             .map(|problem| (problem.id, problem.next));
-        told.collect::<Vec<_>>()
+        remedies.collect::<Vec<_>>()
     };
     let down = |standstill| DataPlane {
         health: DataPlaneHealth::Down,
@@ -497,20 +497,20 @@ fn what_helps_fits_what_is_wrong_with_haproxy() {
         standstill: Some(standstill),
         ..DataPlane::default()
     };
-    let of = |id: &str, next: &str| vec![(id.to_owned(), next.to_owned())];
-    let told = next(&mut view, down(Standstill::Stopped));
-    assert_eq!(told, of("haproxy-down", "`kill -CONT 812` on the node"));
-    let told = next(&mut view, down(Standstill::Silent));
-    assert_eq!(told, of("haproxy-down", "`kill -KILL 812` on the node"));
+    let expected = |id: &str, next: &str| vec![(id.to_owned(), next.to_owned())];
+    let remedies = next(&mut view, down(Standstill::Stopped));
+    assert_eq!(remedies, expected("haproxy-down", "`kill -CONT 812` on the node"));
+    let remedies = next(&mut view, down(Standstill::Silent));
+    assert_eq!(remedies, expected("haproxy-down", "`kill -KILL 812` on the node"));
     let up = DataPlane {
         health: DataPlaneHealth::Up,
         version: Some("2.6.12-1+deb12u4".into()),
         installed: Some("2.6.12-1+deb12u9".into()),
         ..DataPlane::default()
     };
-    let told = next(&mut view, up.clone());
-    assert_eq!(told, of("haproxy-outdated", "hafleet node reload lb2"));
-    let ends = RepeatedEnds {
+    let remedies = next(&mut view, up.clone());
+    assert_eq!(remedies, expected("haproxy-outdated", "hafleet node reload lb2"));
+    let exits = RepeatedEnds {
         count: 4,
         since_ms: NOW - HOUR_MS,
         how: "signal: 11 (SIGSEGV)".into(),
@@ -518,7 +518,7 @@ fn what_helps_fits_what_is_wrong_with_haproxy() {
     let report = Arc::make_mut(&mut view.members[1].report);
     report.data_plane = DataPlane {
         installed: None,
-        ends: Some(ends),
+        ends: Some(exits),
         ..up
     };
     let problems = judged(&view, &spec, &Overrides::default());
@@ -530,11 +530,11 @@ fn what_helps_fits_what_is_wrong_with_haproxy() {
 }
 
 #[test]
-fn servers_that_somebody_took_out_long_ago_are_told_by_backend() {
+fn stale_server_overrides_are_grouped_by_backend() {
     let (view, spec) = fleet();
     let mut overrides = Overrides::default();
-    let mut take_out = |server: &str, hours: i64, until_ms| {
-        let taken = ServerOverride {
+    let mut set_maintenance = |server: &str, hours: i64, until_ms| {
+        let server_override = ServerOverride {
             state: Some(AdminState::Maint),
             weight: None,
             provenance: Provenance {
@@ -544,12 +544,12 @@ fn servers_that_somebody_took_out_long_ago_are_told_by_backend() {
                 until_ms,
             },
         };
-        overrides.servers.insert(server.parse().unwrap(), taken);
+        overrides.servers.insert(server.parse().unwrap(), server_override);
     };
-    take_out("site/s1", 72, None);
-    take_out("site/s2", 30, None);
-    take_out("api/s1", 1, None);
-    take_out("api/s2", 72, Some(NOW + 1));
+    set_maintenance("site/s1", 72, None);
+    set_maintenance("site/s2", 30, None);
+    set_maintenance("api/s1", 1, None);
+    set_maintenance("api/s2", 72, Some(NOW + 1));
     let problems = judged(&view, &spec, &overrides);
     let [problem] = problems.as_slice() else {
         panic!("{problems:#?}");

@@ -1,4 +1,4 @@
-//! HAProxies that do not serve, or not what they should.
+//! Problems with HAProxy processes that are down, outdated or running an old spec.
 
 use hafleet_cluster::Member;
 use hafleet_model::report::{ApplyState, DataPlane, DataPlaneHealth, NodeReport, Standstill};
@@ -6,12 +6,13 @@ use hafleet_query::{Level, Problem};
 
 use super::problems::{Scene, at, ids, named, problem, short, span};
 
-/// A node may take so long to a new spec.
+/// The time that a node has to apply a new spec before it is reported as lagging.
 const BEHIND_MS: i64 = 60_000;
-/// So many old processes are more than a few slow clients.
+/// The number of old processes that a few slow clients no longer explain.
 const MANY_OLD: u32 = 5;
 
-/// That the HAProxy of `report` does not serve, and what helps. A process that runs is in the way of another.
+/// Reports that HAProxy is not serving. A suspended or hung process needs manual action, because it blocks a
+/// replacement.
 fn down(report: &NodeReport, level: Level) -> Problem {
     let id = &report.id;
     let (pid, standstill) = (report.data_plane.pid, report.data_plane.standstill);
@@ -48,27 +49,27 @@ fn down(report: &NodeReport, level: Level) -> Problem {
 }
 
 fn ends(report: &NodeReport, level: Level) -> Option<Problem> {
-    let ends = report.data_plane.ends.as_ref()?;
-    let how = match ends.how.as_str() {
+    let exits = report.data_plane.ends.as_ref()?;
+    let last_exit = match exits.how.as_str() {
         "" => String::new(),
-        how => format!("Last exit: {}. ", short(how)),
+        status => format!("Last exit: {}. ", short(status)),
     };
     Some(Problem {
-        since: at(ends.since_ms),
-        cause: format!("{how}Each exit drops client connections"),
+        since: at(exits.since_ms),
+        cause: format!("{last_exit}Each exit drops client connections"),
         next: "`journalctl` on the node".to_owned(),
         ..problem(
             "haproxy-ends",
             level,
             format!(
                 "HAProxy on {} has exited {} times within an hour",
-                report.id, ends.count
+                report.id, exits.count
             ),
         )
     })
 }
 
-/// That an old program serves on after an upgrade, on some of the nodes of `reports`.
+/// Reports the nodes that still run the old HAProxy binary after a package upgrade.
 pub(crate) fn outdated<'a>(reports: impl Iterator<Item = &'a NodeReport>) -> Option<Problem> {
     let old = reports.filter_map(|report| {
         let DataPlane {
@@ -77,12 +78,12 @@ pub(crate) fn outdated<'a>(reports: impl Iterator<Item = &'a NodeReport>) -> Opt
         Some((report, version.as_ref()?, installed.as_ref()?))
     });
     let old: Vec<_> = old.collect();
-    let (_, runs, installed) = old.first()?;
+    let (_, running, installed) = old.first()?;
     let nodes: Vec<_> = old.iter().map(|(old, ..)| old.id.to_string()).collect();
-    let run = if nodes.len() == 1 { "runs" } else { "run" };
-    let sentence = format!("{} {run} an older HAProxy than the installed version", named(&nodes));
+    let verb = if nodes.len() == 1 { "runs" } else { "run" };
+    let sentence = format!("{} {verb} an older HAProxy than the installed version", named(&nodes));
     Some(Problem {
-        cause: format!("{runs} is running, but {installed} is installed"),
+        cause: format!("{running} is running, but {installed} is installed"),
         next: format!("hafleet node reload {}", nodes.join(" ")),
         nodes,
         ..problem("haproxy-outdated", Level::Warning, sentence)
@@ -90,51 +91,50 @@ pub(crate) fn outdated<'a>(reports: impl Iterator<Item = &'a NodeReport>) -> Opt
 }
 
 impl Scene<'_> {
-    /// HAProxies that do not serve, or not what they should.
     pub(super) fn load_balancers(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
-        let all: Vec<_> = self.balancers().collect();
-        let is_out = |member: &&&Member| {
+        let balancers: Vec<_> = self.balancers().collect();
+        let is_out_of_service = |member: &&&Member| {
             self.is_drained(&member.report)
                 || member.report.data_plane.health == DataPlaneHealth::Down
         };
-        let is_drained = all.iter().any(|member| self.is_drained(&member.report));
-        if !all.is_empty() && is_drained && all.iter().filter(is_out).count() == all.len() {
-            let node = all.iter().find(|member| self.is_drained(&member.report));
+        let is_any_drained = balancers.iter().any(|member| self.is_drained(&member.report));
+        if !balancers.is_empty() && is_any_drained && balancers.iter().filter(is_out_of_service).count() == balancers.len() {
+            let node = balancers.iter().find(|member| self.is_drained(&member.report));
             let node = node.map(|member| member.report.id.to_string());
             let sentence = "All load balancers are drained or down".to_owned();
             problems.push(Problem {
-                nodes: ids(&all),
+                nodes: ids(&balancers),
                 cause: "DNS records are never emptied, so clients still connect to the last published nodes"
                     .to_owned(),
                 next: format!("hafleet node undrain {}", node.unwrap_or_default()),
                 ..problem("none-in-service", Level::Warning, sentence)
             });
         }
-        for member in &all {
+        for member in &balancers {
             let report = &member.report;
             let id = &report.id;
-            let about = |problem: Problem| Problem {
+            let on_node = |problem: Problem| Problem {
                 nodes: vec![id.to_string()],
                 ..problem
             };
-            // While it takes no new clients, few notice.
+            // A drained node gets no new clients, so few clients are affected.
             let level = match self.is_drained(report) {
                 true => Level::Warning,
                 false => Level::Critical,
             };
-            problems.extend(ends(report, level).map(about));
+            problems.extend(ends(report, level).map(on_node));
             if report.data_plane.health == DataPlaneHealth::Down {
-                problems.push(about(down(report, level)));
+                problems.push(on_node(down(report, level)));
                 continue;
             }
-            problems.extend(self.behind(report).map(about));
+            problems.extend(self.behind(report).map(on_node));
             if report.data_plane.old_processes >= MANY_OLD {
                 let sentence = format!(
                     "{} old HAProxy processes on {id} still serve clients",
                     report.data_plane.old_processes
                 );
-                problems.push(about(Problem {
+                problems.push(on_node(Problem {
                     cause: "Each holds connections from before a reload, and uses memory"
                         .to_owned(),
                     next: format!("hafleet node show {id}"),
@@ -142,18 +142,18 @@ impl Scene<'_> {
                 }));
             }
         }
-        problems.extend(outdated(all.iter().map(|member| &*member.report)));
+        problems.extend(outdated(balancers.iter().map(|member| &*member.report)));
         Problem::merge(problems)
     }
 
-    /// That a node does not run the newest spec.
+    /// Reports a node that does not run the latest spec or server list.
     fn behind(&self, report: &NodeReport) -> Option<Problem> {
         let id = &report.id;
-        let has_refused = matches!(report.apply, ApplyState::Failed { .. });
-        let own = report.own_configuration.as_ref();
-        if let Some(own) = own.filter(|_| report.tries.is_some() && !has_refused) {
-            // That it tries another spec is told once for all nodes that do.
-            let error = own.error.as_ref()?;
+        let has_failed = matches!(report.apply, ApplyState::Failed { .. });
+        let local_config = report.own_configuration.as_ref();
+        if let Some(local_config) = local_config.filter(|_| report.tries.is_some() && !has_failed) {
+            // The `rollout` problem covers healthy canaries, so only a failure is reported here.
+            let error = local_config.error.as_ref()?;
             return Some(Problem {
                 cause: short(error),
                 next: "hafleet rollout abort".to_owned(),
@@ -164,9 +164,9 @@ impl Scene<'_> {
                 )
             });
         }
-        if let Some(own) = own.filter(|_| report.tries.is_none()) {
+        if let Some(local_config) = local_config.filter(|_| report.tries.is_none()) {
             let sentence = format!("{id} runs a local configuration instead of the fleet's spec");
-            let (level, error) = match &own.error {
+            let (level, error) = match &local_config.error {
                 Some(error) => (
                     Level::Warning,
                     format!(". HAProxy rejected it: {}", short(error)),
@@ -174,8 +174,8 @@ impl Scene<'_> {
                 None => (Level::Information, String::new()),
             };
             return Some(Problem {
-                since: at(own.since_ms),
-                cause: format!("By {}{error}", own.author),
+                since: at(local_config.since_ms),
+                cause: format!("By {}{error}", local_config.author),
                 next: format!("hafleet node follow-fleet {id}"),
                 ..problem("own-configuration", level, sentence)
             });
@@ -187,7 +187,7 @@ impl Scene<'_> {
             running,
         } = &report.apply
         {
-            let (still, next) = match running {
+            let (suffix, next) = match running {
                 Some(running) if running != revision => (
                     format!(" and still runs {running}"),
                     format!("fix the cause, or run `hafleet rollback {running}`"),
@@ -200,7 +200,7 @@ impl Scene<'_> {
                 ..problem(
                     "spec-refused",
                     Level::Warning,
-                    format!("{id} failed to apply spec {revision}{still}"),
+                    format!("{id} failed to apply spec {revision}{suffix}"),
                 )
             });
         }
@@ -215,20 +215,20 @@ impl Scene<'_> {
                 )
             });
         }
-        let written = self.spec?.written_at_ms;
-        let age = self.now_ms.saturating_sub(written);
+        let written_at_ms = self.spec?.written_at_ms;
+        let age = self.now_ms.saturating_sub(written_at_ms);
         let running = report.apply.running();
         (running != Some(newest) && age > BEHIND_MS).then(|| {
-            let runs = running.map_or("runs no spec".to_owned(), |running| {
+            let state = running.map_or("runs no spec".to_owned(), |running| {
                 format!("still runs spec {running}")
             });
             Problem {
-                since: at(written),
+                since: at(written_at_ms),
                 next: format!("hafleet node show {id}"),
                 ..problem(
                     "node-behind",
                     Level::Warning,
-                    format!("{id} {runs}; {newest} is {} old", span(age)),
+                    format!("{id} {state}; {newest} is {} old", span(age)),
                 )
             }
         })

@@ -1,7 +1,7 @@
-//! The loop that has HAProxy say whether requests still take the ways that the tests of the fleet's spec want.
+//! Runs the routing tests of the current spec and reports the first failure.
 //!
-//! Who applies a spec is refused where they do not. But callers who know no tests are not, nor who goes back to an earlier spec or says so:
-//! then it is told here. One load balancer asks for all of them.
+//! A spec that fails its tests is normally rejected. It can still become current through a client that ignores tests, a
+//! rollback or `--without-tests`. One load balancer runs the tests for the whole fleet.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,20 +14,20 @@ use hafleet_state::{Activation, Outcome, Pace, Reconcile, watch_for};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// Each spec is asked about once; the timer is for an HAProxy that could not be asked.
+/// Each spec is tested once. The timer only retries runs that could not complete.
 pub(crate) const PACE: Pace = Pace::every_ms(60_000).backoff_ms(5_000, 300_000);
-/// Programs may change the spec more often than there is anything to see.
+/// The minimum interval between test runs, because API clients may change the spec very often.
 const BETWEEN: Duration = Duration::from_secs(3);
 
-/// Asks this node's HAProxy, if it is the one to ask.
+/// The control loop that runs the tests if this node is the live load balancer with the lowest ID.
 pub(crate) struct WaysLoop {
     cluster: Cluster,
     renderer: Renderer,
     view: watch::Receiver<Arc<View>>,
     spec: watch::Receiver<Option<Arc<Document>>>,
-    /// Whether it was the one to ask when it last looked.
+    /// Whether this node was responsible for the tests in the last round.
     asks: bool,
-    /// The spec that was asked about last, and when.
+    /// The spec that was tested last.
     asked: Option<Stamp>,
     last: Instant,
     told: Option<String>,
@@ -47,33 +47,33 @@ impl WaysLoop {
         }
     }
 
-    fn tell(&mut self, words: Option<String>) {
-        if self.told == words {
+    fn tell(&mut self, failure: Option<String>) {
+        if self.told == failure {
             return;
         }
-        self.told.clone_from(&words);
-        self.cluster.report(|report| match words {
-            Some(words) => drop(report.troubles.insert(MachineTrouble::Ways, words)),
+        self.told.clone_from(&failure);
+        self.cluster.report(|report| match failure {
+            Some(failure) => drop(report.troubles.insert(MachineTrouble::Ways, failure)),
             None => drop(report.troubles.remove(&MachineTrouble::Ways)),
         });
     }
 
-    /// Which request of the tests takes another way, as `URL: how`; none where all are right.
+    /// Returns the first failing test as `URL: reason`, or `None` if all tests pass.
     async fn fault(&self, document: &Document) -> Result<Option<String>, String> {
         let candidate = self.renderer.read(document.body(), SpecOrigin::Stored);
-        let candidate = candidate.map_err(|failure| failure.to_string())?;
-        let (faults, _) = candidate
+        let candidate = candidate.map_err(|error| error.to_string())?;
+        let (diagnostics, _) = candidate
             .judge(&self.renderer.inspector)
             .await
-            .map_err(|failure| failure.to_string())?;
-        Ok(faults.into_iter().next().map(|fault| fault.message))
+            .map_err(|error| error.to_string())?;
+        Ok(diagnostics.into_iter().next().map(|diagnostic| diagnostic.message))
     }
 }
 
-/// Whether this node is the first of the live load balancers.
+/// Returns whether this node has the lowest ID of all live load balancers.
 fn is_first(view: &View) -> bool {
     let balancers = view.live().filter(|member| !member.report.is_witness);
-    let first = balancers.min_by(|one, other| one.report.id.cmp(&other.report.id));
+    let first = balancers.min_by(|left, right| left.report.id.cmp(&right.report.id));
     first.is_some_and(|member| member.is_self)
 }
 
@@ -81,10 +81,10 @@ impl Reconcile for WaysLoop {
     const NAME: &'static str = "tests of routes";
 
     async fn changed(&mut self) {
-        let asks = self.asks;
+        let was_responsible = self.asks;
         tokio::select! {
             Ok(()) = self.spec.changed() => {}
-            () = watch_for(&mut self.view, |view| is_first(view) != asks) => {}
+            () = watch_for(&mut self.view, |view| is_first(view) != was_responsible) => {}
         }
         tokio::time::sleep_until(self.last + BETWEEN).await;
     }

@@ -36,7 +36,7 @@ struct Report {
     analysis: Option<ChangeReport>,
 }
 
-/// Drives the monitor from the health loop.
+/// Feeds the monitor with the samples that the backend monitor collects.
 pub(crate) struct Traffic {
     cluster: Cluster,
     specs: SpecCache,
@@ -81,10 +81,11 @@ impl Traffic {
         (monitor.change_report()).is_some_and(|report| report.conclusion.is_none())
     }
 
-    /// Takes the rows of frontends and backends. `revision` and `process` are what the node ran when they were requested.
+    /// Records a sample of frontend and backend statistics. `revision` and `process` identify what was running when it
+    /// was requested.
     pub(crate) fn observe(
         &mut self,
-        page: &Statistics,
+        statistics: &Statistics,
         revision: Option<Revision>,
         process: Option<u32>,
     ) {
@@ -99,7 +100,7 @@ impl Traffic {
         if let Some(revision) = revision {
             self.follow(revision, report);
         }
-        let sample = occupy(|| Sample::parse(page, process.unwrap_or_default().into()));
+        let sample = occupy(|| Sample::parse(statistics, process.unwrap_or_default().into()));
         let is_canary = report.tries.is_some();
         (self.monitor.lock()).observe(self.started.elapsed(), now_ms(), sample, is_canary);
         self.save();
@@ -108,8 +109,8 @@ impl Traffic {
 
     /// Starts the analysis if HAProxy has begun to run another revision.
     fn follow(&mut self, revision: Revision, report: &NodeReport) {
-        if let Some(tries) = report.tries.filter(|tries| tries.runs) {
-            self.canary = Some(tries.spec);
+        if let Some(rollout) = report.tries.filter(|rollout| rollout.runs) {
+            self.canary = Some(rollout.spec);
         }
         let canary = match report.tries {
             Some(_) => self.canary,
@@ -118,13 +119,13 @@ impl Traffic {
         if self
             .running
             .as_ref()
-            .is_some_and(|(known, _)| *known == revision)
+            .is_some_and(|(running, _)| *running == revision)
         {
             return;
         }
         let document = occupy(|| self.cluster.revision(DocumentKind::Spec, revision).ok()?);
-        let spec = (document.as_ref()).and_then(|one| occupy(|| self.specs.read(one).ok()));
-        let is_promoted = document.is_some_and(|one| Some(one.stamp().digest) == canary);
+        let spec = (document.as_ref()).and_then(|document| occupy(|| self.specs.read(document).ok()));
+        let is_promoted = document.is_some_and(|document| Some(document.stamp().digest) == canary);
         let previous = self.running.replace((revision, spec.clone()));
         let scope = previous.filter(|_| !is_promoted).map(|(_, before)| {
             let specs = before.zip(spec.as_ref());
@@ -139,7 +140,7 @@ impl Traffic {
         let incidents = self.monitor.lock().incidents();
         let keys = |incidents: &[SavedIncident]| -> Vec<_> {
             let keys = incidents.iter();
-            keys.map(|(proxy, _, one)| (proxy.clone(), one.since_ms()))
+            keys.map(|(proxy, _, incident)| (proxy.clone(), incident.since_ms()))
                 .collect()
         };
         if keys(&incidents) == keys(&self.saved) {
@@ -162,8 +163,8 @@ impl Traffic {
             analysis: monitor.change_report().cloned(),
         };
         drop(monitor);
-        if let Some((at, old)) = &self.reported {
-            let is_due = at.elapsed() >= REPORT_INTERVAL;
+        if let Some((reported_at, old)) = &self.reported {
+            let is_due = reported_at.elapsed() >= REPORT_INTERVAL;
             let is_similar = (&new.analysis, new.subjects()) == (&old.analysis, old.subjects());
             if new == *old || (is_similar && !is_due) {
                 return;
@@ -182,7 +183,7 @@ impl Report {
     /// Returns what the report is about, without its numbers.
     fn subjects(&self) -> BTreeSet<(&str, i64)> {
         let incidents = self.answers.unanswered.iter().chain(&self.answers.failing);
-        let incidents = incidents.map(|one| (one.name.as_str(), one.since_ms));
+        let incidents = incidents.map(|incident| (incident.name.as_str(), incident.since_ms));
         let paces = self.paces.iter();
         let paces = paces.map(|pace| (pace.backend.as_str(), -i64::from(pace.is_notable())));
         incidents.chain(paces).collect()

@@ -10,7 +10,7 @@ use hafleet_rollout::Ratio;
 
 use crate::health::problems::{Scene, at, ids, named, problem};
 
-/// A node is worse than the others if it fails or waits this many times as much.
+/// The factor by which a node's failure rate or latency must exceed that of its peers.
 const TIMES: u64 = 3;
 /// The fraction of unanswered requests that is critical. A page has about 20 resources, so most visitors notice it.
 const CRITICAL_UNANSWERED: f64 = 0.05;
@@ -18,15 +18,15 @@ const CRITICAL_UNANSWERED: f64 = 0.05;
 const CRITICAL_ERRORS: (f64, u64) = (0.5, 20);
 
 /// Returns the problems with clients' requests.
-pub(in crate::health) fn judge(scene: &Scene<'_>) -> Vec<Problem> {
-    let worse = worse(scene);
-    let mut problems = incidents(scene, &worse);
-    problems.extend(worse.iter().map(|one| one.told(scene)));
+pub(in crate::health) fn judge(snapshot: &Scene<'_>) -> Vec<Problem> {
+    let outliers = worse(snapshot);
+    let mut problems = incidents(snapshot, &outliers);
+    problems.extend(outliers.iter().map(|outlier| outlier.told(snapshot)));
     problems
 }
 
-fn serving<'a>(scene: &'a Scene<'_>) -> impl Iterator<Item = &'a Member> {
-    let balancers = scene.balancers();
+fn serving<'a>(snapshot: &'a Scene<'_>) -> impl Iterator<Item = &'a Member> {
+    let balancers = snapshot.balancers();
     balancers.filter(|member| member.report.data_plane.health == DataPlaneHealth::Up)
 }
 
@@ -38,15 +38,15 @@ struct Incident<'a> {
 }
 
 /// Returns one problem for each failing proxy, unless `backend-down` or `lb-worse` already explains it.
-fn incidents(scene: &Scene<'_>, worse: &[Worse<'_>]) -> Vec<Problem> {
+fn incidents(snapshot: &Scene<'_>, outliers: &[Worse<'_>]) -> Vec<Problem> {
     let mut down = BTreeSet::new();
     let mut proxies: BTreeMap<(bool, &str), Vec<Incident<'_>>> = BTreeMap::new();
-    for member in serving(scene) {
-        let troubles = member.report.backends.worst.iter();
+    for member in serving(snapshot) {
+        let backends = member.report.backends.worst.iter();
         down.extend(
-            troubles
-                .filter(|one| one.is_down)
-                .map(|one| one.backend.as_str()),
+            backends
+                .filter(|entry| entry.is_down)
+                .map(|entry| entry.backend.as_str()),
         );
         let Some(answers) = &member.report.answers else {
             continue;
@@ -63,20 +63,20 @@ fn incidents(scene: &Scene<'_>, worse: &[Worse<'_>]) -> Vec<Problem> {
         }
     }
     proxies.retain(|&(is_frontend, name), incidents| {
-        let is_worse = |incident: &Incident<'_>| {
+        let is_outlier = |incident: &Incident<'_>| {
             let id = &incident.member.report.id;
-            (worse.iter()).any(|one| one.member.report.id == *id && one.pace.backend == name)
+            (outliers.iter()).any(|entry| entry.member.report.id == *id && entry.pace.backend == name)
         };
-        is_frontend || !(down.contains(name) || incidents.iter().all(is_worse))
+        is_frontend || !(down.contains(name) || incidents.iter().all(is_outlier))
     });
     let problems = proxies.into_iter();
     problems
-        .map(|(proxy, incidents)| describe(scene, proxy, &incidents))
+        .map(|(proxy, incidents)| describe(snapshot, proxy, &incidents))
         .collect()
 }
 
 fn describe(
-    scene: &Scene<'_>,
+    snapshot: &Scene<'_>,
     (is_frontend, name): (bool, &str),
     incidents: &[Incident<'_>],
 ) -> Problem {
@@ -87,12 +87,12 @@ fn describe(
             failed: failures.unanswered,
         };
     }
-    let nodes: Vec<_> = incidents.iter().map(|one| one.member).collect();
-    let place = match nodes.len() == serving(scene).count() {
+    let nodes: Vec<_> = incidents.iter().map(|incident| incident.member).collect();
+    let location = match nodes.len() == serving(snapshot).count() {
         true => String::new(),
         false => format!(" on {}", named(&ids(&nodes))),
     };
-    let is_unanswered = incidents.iter().any(|one| one.is_unanswered);
+    let is_unanswered = incidents.iter().any(|incident| incident.is_unanswered);
     let is_critical = match is_unanswered {
         true => requests.fraction() >= CRITICAL_UNANSWERED,
         false => requests.fraction() >= CRITICAL_ERRORS.0 && requests.failed >= CRITICAL_ERRORS.1,
@@ -102,9 +102,9 @@ fn describe(
     } else {
         Level::Warning
     };
-    let share = percent(requests);
-    let sentence = |what| format!("{share} of the requests to {name} {what}{place}");
-    let (found, cause) = match (is_unanswered, is_frontend) {
+    let percentage = percent(requests);
+    let sentence = |symptom| format!("{percentage} of the requests to {name} {symptom}{location}");
+    let (base, cause) = match (is_unanswered, is_frontend) {
         (true, true) => (
             problem("requests-unanswered", level, sentence("match no route")),
             "The frontend has no backend for them",
@@ -122,8 +122,8 @@ fn describe(
             "The servers pass their health checks but respond with errors",
         ),
     };
-    let (cause, next) = match incidents.iter().find_map(|one| one.failures.change) {
-        Some(change) => (format!("Started with spec {change}"), remedy(scene, change)),
+    let (cause, next) = match incidents.iter().find_map(|incident| incident.failures.change) {
+        Some(change) => (format!("Started with spec {change}"), remedy(snapshot, change)),
         None => (cause.to_owned(), format!("hafleet server list {name}")),
     };
     Problem {
@@ -131,111 +131,111 @@ fn describe(
         nodes: ids(&nodes),
         since: incidents
             .iter()
-            .map(|one| one.failures.since_ms)
+            .map(|incident| incident.failures.since_ms)
             .min()
             .and_then(at),
         cause,
         next,
-        ..found
+        ..base
     }
 }
 
 /// Suggests a rollback only while `change` is the newest revision. Otherwise it would undo later ones too.
-fn remedy(scene: &Scene<'_>, change: Revision) -> String {
-    let newest = scene.spec.filter(|spec| spec.stamp.revision == change);
+fn remedy(snapshot: &Scene<'_>, change: Revision) -> String {
+    let newest = snapshot.spec.filter(|spec| spec.stamp.revision == change);
     match newest.and_then(|spec| spec.parent) {
         Some(parent) => format!("hafleet rollback {} --wait 30s", parent.revision),
         None => format!("hafleet spec diff {change}"),
     }
 }
 
-/// A node that does worse with a backend than the others in the same minute.
+/// A node with more failures or higher latency to a backend than its peers in the same minute.
 struct Worse<'a> {
     member: &'a Member,
     pace: &'a BackendPace,
-    /// What the others have.
+    /// The combined connection attempts of the peers.
     others: Ratio,
-    /// Their greatest mean time, if that is what differs.
+    /// The peers' highest mean response time, if latency is the reason.
     time_ms: Option<u64>,
 }
 
-/// The worst of each node that does worse. Nodes are compared that have had requests for the same backend: those without have
-/// nothing to say, and so has a node that was just started.
-fn worse<'a>(scene: &'a Scene<'_>) -> Vec<Worse<'a>> {
+/// Returns each outlier node with its worst backend. Only nodes with requests for the same backend are compared, which
+/// excludes idle and newly started nodes.
+fn worse<'a>(snapshot: &'a Scene<'_>) -> Vec<Worse<'a>> {
     let mut backends: BTreeMap<&str, Vec<(&Member, &BackendPace)>> = BTreeMap::new();
-    for member in serving(scene).filter(|member| member.report.own_configuration.is_none()) {
-        for pace in &member.report.paces {
-            let told = backends.entry(&pace.backend).or_default();
-            told.push((member, pace));
+    for member in serving(snapshot).filter(|member| member.report.own_configuration.is_none()) {
+        for stats in &member.report.paces {
+            let reports = backends.entry(&stats.backend).or_default();
+            reports.push((member, stats));
         }
     }
-    let mut found: BTreeMap<_, Worse<'_>> = BTreeMap::new();
-    for told in backends.values() {
-        for &(member, pace) in told {
+    let mut outliers: BTreeMap<_, Worse<'_>> = BTreeMap::new();
+    for reports in backends.values() {
+        for &(member, stats) in reports {
             let id = &member.report.id;
-            let others = told.iter().filter(|(other, _)| other.report.id != *id);
-            let others: Vec<_> = others.copied().collect();
-            let Some(worse) = compare(member, pace, &others) else {
+            let peers = reports.iter().filter(|(peer, _)| peer.report.id != *id);
+            let peers: Vec<_> = peers.copied().collect();
+            let Some(outlier) = compare(member, stats, &peers) else {
                 continue;
             };
-            let known = found.get(id).map(|known| known.pace.failed);
-            if !scene.is_drained(&member.report) && known.is_none_or(|known| known < pace.failed) {
-                found.insert(id, worse);
+            let worst = outliers.get(id).map(|worst| worst.pace.failed);
+            if !snapshot.is_drained(&member.report) && worst.is_none_or(|worst| worst < stats.failed) {
+                outliers.insert(id, outlier);
             }
         }
     }
-    found.into_values().collect()
+    outliers.into_values().collect()
 }
 
 fn compare<'a>(
     member: &'a Member,
-    pace: &'a BackendPace,
-    others: &[(&Member, &BackendPace)],
+    stats: &'a BackendPace,
+    peers: &[(&Member, &BackendPace)],
 ) -> Option<Worse<'a>> {
-    let mut theirs = Ratio::default();
-    for (_, other) in others {
-        theirs += tries(other);
+    let mut peer_attempts = Ratio::default();
+    for (_, peer) in peers {
+        peer_attempts += tries(peer);
     }
-    let own = tries(pace);
-    let fails = pace.failing_since_ms.is_some()
-        && own.is_worse_than(theirs)
-        && own.fraction() >= TIMES as f64 * theirs.fraction();
-    // The way to another zone takes its time.
-    let near = others.iter();
-    let near = near.filter(|(other, _)| other.report.zone == member.report.zone);
-    let greatest = near
-        .filter_map(|(_, other)| other.times_ms)
-        .map(|(_, greatest)| greatest);
-    let time_ms = greatest.max().filter(|greatest| {
-        let least = pace.times_ms.map_or(0, |(least, _)| least);
-        least
-            >= greatest
+    let attempts = tries(stats);
+    let has_more_failures = stats.failing_since_ms.is_some()
+        && attempts.is_worse_than(peer_attempts)
+        && attempts.fraction() >= TIMES as f64 * peer_attempts.fraction();
+    // Latency is only comparable within a zone.
+    let same_zone = peers.iter();
+    let same_zone = same_zone.filter(|(peer, _)| peer.report.zone == member.report.zone);
+    let max_ms = same_zone
+        .filter_map(|(_, peer)| peer.times_ms)
+        .map(|(_, max_ms)| max_ms);
+    let time_ms = max_ms.max().filter(|max_ms| {
+        let min_ms = stats.times_ms.map_or(0, |(min_ms, _)| min_ms);
+        min_ms
+            >= max_ms
                 .saturating_mul(TIMES)
-                .max(greatest.saturating_add(BackendPace::SLOW_MS))
+                .max(max_ms.saturating_add(BackendPace::SLOW_MS))
     });
-    (fails || time_ms.is_some()).then_some(Worse {
+    (has_more_failures || time_ms.is_some()).then_some(Worse {
         member,
-        pace,
-        others: theirs,
-        time_ms: time_ms.filter(|_| !fails),
+        pace: stats,
+        others: peer_attempts,
+        time_ms: time_ms.filter(|_| !has_more_failures),
     })
 }
 
-fn tries(pace: &BackendPace) -> Ratio {
+fn tries(stats: &BackendPace) -> Ratio {
     Ratio {
-        all: pace.tries,
-        failed: pace.failed,
+        all: stats.tries,
+        failed: stats.failed,
     }
 }
 
 impl Worse<'_> {
-    fn told(&self, scene: &Scene<'_>) -> Problem {
+    fn told(&self, snapshot: &Scene<'_>) -> Problem {
         let (id, backend) = (&self.member.report.id, &self.pace.backend);
         let sentence = match self.time_ms {
-            Some(others) => {
-                let own = self.pace.times_ms.map_or(0, |(least, _)| least);
+            Some(peer_ms) => {
+                let own_ms = self.pace.times_ms.map_or(0, |(min_ms, _)| min_ms);
                 format!(
-                    "{id} has higher latency to {backend} than other nodes: {own} ms versus {others} ms"
+                    "{id} has higher latency to {backend} than other nodes: {own_ms} ms versus {peer_ms} ms"
                 )
             }
             None => format!(
@@ -259,7 +259,7 @@ impl Worse<'_> {
                     .to_owned(),
             ),
         };
-        let next = match serving(scene).count() {
+        let next = match serving(snapshot).count() {
             ..=1 => format!("hafleet node show {id}"),
             _ => format!("hafleet node drain {id}"),
         };
@@ -273,7 +273,7 @@ impl Worse<'_> {
     }
 }
 
-/// `none`, `under 1 %`, `33 %`.
+/// Formats the failure rate as `none`, `under 1 %` or `33 %`.
 fn percent(requests: Ratio) -> String {
     let percent = requests.failed.saturating_mul(100) / requests.all.max(1);
     match (requests.failed, percent) {

@@ -12,7 +12,7 @@ fn revision(sequence: u64) -> Revision {
     Revision::new(Term(4), sequence)
 }
 
-/// `count` load balancers, each with what `adjust` makes of its report.
+/// Returns `count` load balancers whose reports are modified by `adjust`.
 fn fleet(count: u8, adjust: impl Fn(u8, &mut NodeReport)) -> View {
     let member = |number: u8| {
         let id = NodeId::new(format!("lb{number}")).unwrap();
@@ -75,7 +75,7 @@ fn sentences(view: &View) -> Vec<String> {
 }
 
 fn unanswered(name: &str, is_frontend: bool, change: u64) -> Option<Answers> {
-    let one = Unanswered {
+    let incident = Unanswered {
         name: name.into(),
         is_frontend,
         requests: 200,
@@ -85,13 +85,13 @@ fn unanswered(name: &str, is_frontend: bool, change: u64) -> Option<Answers> {
     };
     Some(Answers {
         watched: None,
-        unanswered: vec![one],
+        unanswered: vec![incident],
         failing: Vec::new(),
     })
 }
 
-/// What a load balancer has of `site`: `failed` of 300 tries, and mean times of `least` ms and a fifth more.
-fn pace(failed: u64, least: u64) -> Vec<BackendPace> {
+/// Returns statistics for `site`: `failed` of 300 connection attempts, and mean times from `min_ms` to 20% above it.
+fn pace(failed: u64, min_ms: u64) -> Vec<BackendPace> {
     vec![BackendPace {
         backend: "site".into(),
         requests: 300,
@@ -99,30 +99,30 @@ fn pace(failed: u64, least: u64) -> Vec<BackendPace> {
         tries: 300,
         failed,
         failing_since_ms: (failed > 5).then_some(7),
-        times_ms: Some((least, least + least / 5)),
+        times_ms: Some((min_ms, min_ms + min_ms / 5)),
     }]
 }
 
 #[test]
-fn requests_that_fit_no_route_name_the_change_and_the_way_back() {
+fn unrouted_requests_name_the_change_and_suggest_rollback() {
     let view = fleet(3, |_, report| report.answers = unanswered("web", true, 33));
-    let told = judged(&view);
-    assert_eq!(told.len(), 1);
-    let told = &told[0];
+    let problems = judged(&view);
+    assert_eq!(problems.len(), 1);
+    let problem = &problems[0];
     assert_eq!(
-        (told.id.as_str(), told.level),
+        (problem.id.as_str(), problem.level),
         ("requests-unanswered", Level::Critical)
     );
-    assert_eq!(told.sentence, "50 % of the requests to web match no route");
-    assert_eq!(told.cause, "Started with spec 4.33");
-    assert_eq!(told.next, "hafleet rollback 4.31 --wait 30s");
-    // To go back from a later one would undo that, too.
+    assert_eq!(problem.sentence, "50 % of the requests to web match no route");
+    assert_eq!(problem.cause, "Started with spec 4.33");
+    assert_eq!(problem.next, "hafleet rollback 4.31 --wait 30s");
+    // A rollback would also undo the later revision.
     let view = fleet(3, |_, report| report.answers = unanswered("web", true, 32));
     assert_eq!(judged(&view)[0].next, "hafleet spec diff 4.32");
 }
 
 #[test]
-fn server_errors_are_a_warning_and_critical_from_half_of_the_requests() {
+fn server_errors_are_critical_from_50_percent() {
     for (failed, level) in [(40, Level::Warning), (100, Level::Critical)] {
         let view = fleet(2, move |_, report| {
             let mut answers = unanswered("site", false, 33).unwrap();
@@ -140,11 +140,11 @@ fn server_errors_are_a_warning_and_critical_from_half_of_the_requests() {
 }
 
 #[test]
-fn a_backend_that_is_down_is_not_told_twice() {
+fn down_backend_is_not_reported_twice() {
     let view = |is_down| {
         fleet(2, move |number, report| {
             report.answers = unanswered("site", false, 33);
-            let trouble = BackendTrouble {
+            let failure = BackendTrouble {
                 backend: "site".into(),
                 is_down,
                 up: 0,
@@ -153,7 +153,7 @@ fn a_backend_that_is_down_is_not_told_twice() {
                 cause: String::new(),
                 since_ms: 0,
             };
-            report.backends.worst = vec![trouble; usize::from(number == 1)];
+            report.backends.worst = vec![failure; usize::from(number == 1)];
         })
     };
     assert_eq!(judged(&view(false)).len(), 1);
@@ -161,19 +161,19 @@ fn a_backend_that_is_down_is_not_told_twice() {
 }
 
 #[test]
-fn a_load_balancer_is_named_that_does_worse_than_the_others_in_the_same_minute() {
-    let of_three = |failed: [u64; 3]| {
+fn node_with_more_failures_than_peers_is_reported() {
+    let with_failures = |failed: [u64; 3]| {
         sentences(&fleet(3, move |number, report| {
             report.paces = pace(failed[usize::from(number) - 1], 20);
         }))
     };
     assert_eq!(
-        of_three([0, 0, 15]),
+        with_failures([0, 0, 15]),
         ["lb3 has more connection failures to site than other nodes: 5 % versus none"]
     );
-    // The servers are sick, chance made it, or there is nobody to compare with.
-    assert_eq!(of_three([90, 100, 110]), Vec::<String>::new());
-    assert_eq!(of_three([0, 0, 9]), Vec::<String>::new());
+    // No outlier: all nodes fail alike, the difference is not significant, or no peer has data.
+    assert_eq!(with_failures([90, 100, 110]), Vec::<String>::new());
+    assert_eq!(with_failures([0, 0, 9]), Vec::<String>::new());
     let alone = fleet(2, |number, report| {
         report.paces = pace(90, 20);
         report.paces.truncate(usize::from(number == 1));
@@ -182,7 +182,7 @@ fn a_load_balancer_is_named_that_does_worse_than_the_others_in_the_same_minute()
 }
 
 #[test]
-fn times_are_compared_within_a_zone() {
+fn latency_is_compared_within_a_zone() {
     let slow = |zone: &'static str| {
         sentences(&fleet(3, move |number, report| {
             let is_slow = number == 3;
