@@ -112,7 +112,7 @@ impl Reconcile for ActivityLoop {
                 Outcome::Done
             }
             // Who looks after HAProxy says so. The next point is for the whole time.
-            Err(_) => Outcome::Inert("HAProxy tells no figures"),
+            Err(_) => Outcome::Inert("HAProxy statistics are unavailable"),
         }
     }
 }

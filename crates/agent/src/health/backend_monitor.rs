@@ -33,7 +33,7 @@ const LOOKS_BETWEEN: u32 = 3;
 /// The most backends that are reported.
 const REPORTED: usize = 8;
 /// The cause where there is none to check.
-const NO_SERVERS: &str = "It has no servers";
+const NO_SERVERS: &str = "The backend has no servers";
 /// The longest cause that is reported, in characters.
 const MAX_CAUSE: usize = 160;
 
@@ -345,7 +345,7 @@ impl Reconcile for HealthLoop {
         if Instant::now() < self.closely_until || is_sampled {
             return Outcome::later(
                 CLOSE_INTERVAL,
-                "the checks of a new configuration are watched closely",
+                "monitoring health checks after a configuration change",
             );
         }
         Outcome::Done
@@ -402,7 +402,7 @@ mod tests {
         assert_eq!(date("site", &["s1", "s3"], 9_000), 5_000);
         assert_eq!(date("site", &["s4"], 9_500), 9_500, "another server");
         assert_eq!(date("dead", &["s1"], 7_000), 7_000);
-        assert_eq!(date("dead", &["s2"], 9_000), 7_000, "none serves still");
+        assert_eq!(date("dead", &["s2"], 9_000), 7_000, "the backend is still down");
         begun.keep(|name| name == "dead");
         assert_eq!(begun.0.len(), 1);
     }

@@ -64,7 +64,7 @@ pub(crate) async fn node(
     let seen = source.local.last_seen.borrow().clone();
     let figures = source.local.figures().await;
     if let Err(error) = &figures {
-        tracing::warn!(error = %with_causes(error), "HAProxy does not say how many connections it has");
+        tracing::warn!(error = %with_causes(error), "failed to read HAProxy's connection count");
     }
     let figures = figures.ok();
     Ok(Response::new(v1::NodeDetail {

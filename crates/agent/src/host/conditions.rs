@@ -78,7 +78,7 @@ impl MachineLoop {
     fn missing_ports(&self) -> Option<String> {
         let left_out = self.inspector.left_out();
         let left_out =
-            (!left_out.is_empty()).then(|| format!("HAProxy goes without {}", left_out.join(", ")));
+            (!left_out.is_empty()).then(|| format!("HAProxy is running without {}", left_out.join(", ")));
         let all: Vec<_> = self.ports.missing().into_iter().chain(left_out).collect();
         (!all.is_empty()).then(|| all.join(", "))
     }
@@ -90,9 +90,9 @@ impl MachineLoop {
         let now = others
             .filter_map(|member| source_for(member.report.address))
             .find(|now| now != lost);
-        let has = now.map_or_else(String::new, |now| format!(", which has {now} now"));
+        let has = now.map_or_else(String::new, |now| format!("; its address is now {now}"));
         Some(format!(
-            "{lost} is no address of this machine any more{has}"
+            "{lost} is no longer assigned to this machine{has}"
         ))
     }
 }
@@ -184,36 +184,36 @@ impl Reconcile for MachineLoop {
             match kind {
                 _ if self.told.contains_key(kind) => {}
                 MachineTrouble::Path => {
-                    tracing::warn!("no answer from {words}, though others hear of it");
+                    tracing::warn!("cannot reach {words}, although other nodes can");
                 }
                 MachineTrouble::Twin => {
-                    tracing::warn!("another machine wants to run as this node: {words}");
+                    tracing::warn!("another machine is using this node's ID: {words}");
                 }
                 MachineTrouble::Users => {
-                    tracing::warn!("lb_agent.users names somebody who cannot be let in: {words}");
+                    tracing::warn!("lb_agent.users lists an invalid user: {words}");
                 }
                 MachineTrouble::Clear => {
-                    tracing::warn!("keys of certificates are uploaded to {words} without TLS");
+                    tracing::warn!("private keys are uploaded to {words} without TLS");
                 }
                 MachineTrouble::Lists => {
-                    tracing::warn!("a list of blocked clients is not taken: {words}");
+                    tracing::warn!("address list update rejected: {words}");
                 }
                 MachineTrouble::Lines => {
-                    tracing::warn!("a list of blocked clients has faults: {words}");
+                    tracing::warn!("address list has invalid or unsafe lines: {words}");
                 }
                 MachineTrouble::Keepalived => {
                     tracing::warn!(
-                        "`hafleet vrrp` does not run, and this node cannot take over {words}"
+                        "`hafleet agent vrrp` is not running, so this node cannot take over {words}"
                     );
                 }
                 MachineTrouble::Port => {
-                    tracing::warn!("the agent goes on without a port: {words}");
+                    tracing::warn!("continuing without a port: {words}");
                 }
                 _ => tracing::warn!("{words}"),
             }
         }
         for kind in self.told.keys().filter(|kind| !found.contains_key(*kind)) {
-            tracing::info!(?kind, "the machine is well again");
+            tracing::info!(?kind, "host condition cleared");
         }
         self.told.clone_from(&found);
         self.cluster.report(|report| {

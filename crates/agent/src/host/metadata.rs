@@ -62,9 +62,9 @@ async fn in_time<T>(what: &str, asked: impl Future<Output = Result<T, String>>) 
     let error = match timeout(PATIENCE, asked).await {
         Ok(Ok(known)) => return Some(known),
         Ok(Err(error)) => error,
-        Err(_) => "the instance metadata service is slow".to_owned(),
+        Err(_) => "the instance metadata service timed out".to_owned(),
     };
-    tracing::error!(error, "this node does not know {what} yet");
+    tracing::error!(error, "this node has not determined {what} yet");
     None
 }
 
@@ -108,12 +108,12 @@ impl Reconcile for AddressesLoop {
     async fn reconcile(&mut self, _: Activation) -> Outcome {
         let mut sources = self.sources.values();
         if !sources.any(|source| *source == Fact::Metadata) {
-            return Outcome::Inert("all addresses are in the agent's file");
+            return Outcome::Inert("all addresses are set in agent.toml");
         }
         let mut known = self.known.clone();
         let asked = ask_addresses(&self.sources, &mut known).await;
         if known != self.known {
-            tracing::info!(?known, "this node's addresses");
+            tracing::info!(?known, "node addresses changed");
             self.known.clone_from(&known);
             self.cluster.report(|report| report.addresses = known);
         }
@@ -126,11 +126,11 @@ impl Reconcile for InstanceLoop {
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
         if self.source != Some(Fact::Metadata) || self.known.is_some() {
-            return Outcome::Inert("the own instance is known, or nobody asked for it");
+            return Outcome::Inert("the instance is already known or not required");
         }
         match ask_instance().await {
             Ok(name) => {
-                tracing::info!(%name, "this node's instance");
+                tracing::info!(%name, "identified the EC2 instance");
                 self.known = Some(name.clone());
                 self.cluster.report(|report| report.instance = Some(name));
                 Outcome::Done
