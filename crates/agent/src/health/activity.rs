@@ -1,6 +1,7 @@
-//! What this node's HAProxy did in the last ten minutes, for whoever looks at the fleet only when something is wrong.
+//! A ten-minute history of this node's request rate, error rate and response time, for troubleshooting without a
+//! monitoring system.
 //!
-//! Response times are read off what [`crate::health`] asks HAProxy anyway.
+//! Response times come from the statistics that [`crate::health`] already polls.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -14,19 +15,17 @@ use hafleet_state::{Activation, Outcome, Pace, Reconcile};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// What one point is for.
 const STEP: Duration = Duration::from_secs(10);
-/// Ten minutes.
+/// Ten minutes of samples.
 const MOST: usize = 60;
 
-/// Between two points.
 pub(crate) const PACE: Pace = Pace {
     interval: STEP,
     first_pause: STEP,
     longest_pause: STEP,
 };
 
-/// The last ten minutes. Clones share them.
+/// A shared handle to the history.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Activity(Arc<Mutex<Seen>>);
 
@@ -34,23 +33,23 @@ pub(crate) struct Activity(Arc<Mutex<Seen>>);
 struct Seen {
     kept: VecDeque<v1::Activity>,
     last: Option<(Instant, Figures)>,
-    /// As backends told their times last, and as they had at the last point.
+    /// The latest backend timings, followed by those at the previous sample.
     times: Times,
     times_before: Times,
 }
 
-/// Of each backend: how many requests it had, and the mean time of its last responses in milliseconds.
+/// The total request count and the recent mean response time, in milliseconds, of each backend.
 type Times = BTreeMap<String, (u64, u64)>;
 
 impl Activity {
-    /// Oldest first.
+    /// Returns the samples, oldest first.
     pub(crate) fn newest(&self) -> Vec<v1::Activity> {
         self.0.lock().kept.iter().copied().collect()
     }
 
-    /// Takes in how long backends take, by their rows.
-    pub(crate) fn see(&self, page: &Statistics) {
-        let times = page.of(RowKind::Backend).map(|row| {
+    /// Records the response times in the backend rows of `statistics`.
+    pub(crate) fn see(&self, statistics: &Statistics) {
+        let times = statistics.of(RowKind::Backend).map(|row| {
             let number = |name| row.number(name).unwrap_or_default();
             let mean = ["qtime", "ctime", "rtime"].map(number).iter().sum();
             (row.proxy().to_owned(), (number("stot"), mean))
@@ -58,37 +57,37 @@ impl Activity {
         self.0.lock().times = times.collect();
     }
 
-    /// Takes in what clients had of HAProxy up to `now`, in all its processes: a new point.
-    fn count(&self, figures: Figures, now: Instant) {
-        let mut seen = self.0.lock();
-        let last = seen.last.replace((now, figures));
-        let times = seen.times.clone();
-        let times_before = std::mem::replace(&mut seen.times_before, times);
-        let Some((at, before)) = last else { return };
-        let seconds = (now - at).as_secs_f64().max(1.0);
+    /// Appends a sample, computed from the cumulative counters of all HAProxy processes.
+    fn count(&self, counters: Figures, now: Instant) {
+        let mut state = self.0.lock();
+        let last = state.last.replace((now, counters));
+        let times = state.times.clone();
+        let times_before = std::mem::replace(&mut state.times_before, times);
+        let Some((last_at, before)) = last else { return };
+        let seconds = (now - last_at).as_secs_f64().max(1.0);
         let rate = |now: u64, before: u64| float(now.saturating_sub(before)) / seconds;
-        let point = v1::Activity {
+        let sample = v1::Activity {
             at: Some(pbjson_types::Timestamp {
                 seconds: jiff::Timestamp::now().as_second(),
                 nanos: 0,
             }),
-            requests: rate(figures.requests, before.requests),
-            errors: rate(figures.errors, before.errors),
-            response_ms: response_ms(&seen.times, &times_before),
+            requests: rate(counters.requests, before.requests),
+            errors: rate(counters.errors, before.errors),
+            response_ms: response_ms(&state.times, &times_before),
         };
-        seen.kept.push_back(point);
-        if seen.kept.len() > MOST {
-            seen.kept.pop_front();
+        state.kept.push_back(sample);
+        if state.kept.len() > MOST {
+            state.kept.pop_front();
         }
     }
 }
 
-/// The mean over the requests that came since `before`; none where none came.
+/// Returns the mean response time weighted by the requests since `before`, or `None` if there were none.
 fn response_ms(times: &Times, before: &Times) -> Option<f64> {
     let (mut requests, mut time) = (0, 0.0);
     for (name, (total, mean)) in times {
         let earlier = before.get(name).map_or(0, |(total, _)| *total);
-        // A new process counts from 0, and that is what it had since it began.
+        // A reload resets the counter, so the whole total is new.
         let new = total.checked_sub(earlier).unwrap_or(*total);
         requests += new;
         time += float(new) * float(*mean);
@@ -96,7 +95,6 @@ fn response_ms(times: &Times, before: &Times) -> Option<f64> {
     (requests > 0).then(|| time / float(requests))
 }
 
-/// Counts what clients have.
 pub(crate) struct ActivityLoop {
     pub(crate) inspector: Inspector,
     pub(crate) activity: Activity,
@@ -111,7 +109,7 @@ impl Reconcile for ActivityLoop {
                 self.activity.count(figures.all, Instant::now());
                 Outcome::Done
             }
-            // Who looks after HAProxy says so. The next point is for the whole time.
+            // The data plane reports the failure. The next sample covers the gap.
             Err(_) => Outcome::Inert("HAProxy statistics are unavailable"),
         }
     }
@@ -142,29 +140,29 @@ mod tests {
     }
 
     #[test]
-    fn what_was_done_since_is_a_rate_and_a_mean() {
+    fn samples_hold_rates_and_weighted_mean() {
         let (activity, start) = (Activity::default(), Instant::now());
-        let looks = [
+        let polls = [
             (page(50, 50), figures(100, 3)),
             (page(200, 100), figures(300, 23)),
             (page(200, 100), figures(300, 23)),
-            // Over a reload backends count from 0, and figures go on.
+            // A reload resets backend counters, but not the node's totals.
             (page(10, 0), figures(310, 23)),
         ];
-        for ((page, figures), at) in looks.into_iter().zip(0..) {
+        for ((page, figures), at) in polls.into_iter().zip(0..) {
             activity.see(&page);
             activity.count(figures, start + STEP * at);
         }
-        let found = activity.newest();
-        let rates: Vec<_> = found.iter().map(|at| (at.requests, at.errors)).collect();
+        let samples = activity.newest();
+        let rates: Vec<_> = samples.iter().map(|at| (at.requests, at.errors)).collect();
         assert_eq!(rates, [(20.0, 2.0), (0.0, 0.0), (1.0, 0.0)]);
-        let times: Vec<_> = found.iter().map(|at| at.response_ms).collect();
+        let times: Vec<_> = samples.iter().map(|at| at.response_ms).collect();
         let first = (150.0 * 10.0 + 50.0 * 100.0) / 200.0;
         assert_eq!(times, [Some(first), None, Some(10.0)]);
     }
 
     #[test]
-    fn ten_minutes_are_kept() {
+    fn history_is_limited_to_ten_minutes() {
         let (activity, start) = (Activity::default(), Instant::now());
         for number in 0..70 {
             let at = start + STEP * u32::try_from(number).unwrap();

@@ -1,7 +1,7 @@
-//! The loop that looks for backends whose servers are not up, and reports them.
+//! Polls the local HAProxy for backends with failed servers and gossips them.
 //!
-//! HAProxy is asked for its backends alone. A backend's servers are asked for unless as many serve as should: a look at all servers
-//! of a large configuration holds up requests.
+//! Each poll fetches only frontend and backend rows. Server rows are fetched only for backends that lack servers,
+//! because dumping all servers of a large configuration delays requests.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,24 +20,20 @@ use tokio::time::Instant;
 use super::activity::Activity;
 use super::traffic::Traffic;
 
-/// Between two looks.
 pub(crate) const PACE: Pace = Pace::every_ms(5_000).backoff_ms(5_000, 60_000);
-/// After HAProxy was given another configuration, its checks are watched more closely for so long.
+/// How long polling stays fast after a configuration change, while the first health checks complete.
 const CLOSELY: Duration = Duration::from_secs(20);
-/// Between two looks meanwhile.
 const CLOSE_INTERVAL: Duration = Duration::from_secs(1);
-/// From so many backends on that lack servers, all servers are asked for at once.
+/// With more degraded backends than this, all servers are fetched in one query.
 const MANY: usize = 8;
-/// That is done after so many looks, unless figures have changed: others may be DOWN by then, and as many.
+/// The number of polls between such queries while backend counters are unchanged. Different servers may be DOWN even if
+/// the counts are equal.
 const LOOKS_BETWEEN: u32 = 3;
-/// The most backends that are reported.
 const REPORTED: usize = 8;
-/// The cause where there is none to check.
+/// The cause reported for an empty backend.
 const NO_SERVERS: &str = "The backend has no servers";
-/// The longest cause that is reported, in characters.
 const MAX_CAUSE: usize = 160;
 
-/// Looks at this node's HAProxy.
 pub(crate) struct HealthLoop {
     inspector: Inspector,
     cluster: Cluster,
@@ -52,36 +48,35 @@ pub(crate) struct HealthLoop {
     traffic: Traffic,
 }
 
-/// A backend, as it was when its servers were last looked at.
+/// The state of a backend when its servers were last fetched.
 struct Seen {
     figures: [String; 4],
     trouble: Option<BackendTrouble>,
-    /// How many took requests, where all of them did.
+    /// The number of serving servers, if all of the backend's servers were serving.
     all: Option<u64>,
 }
 
-/// What each backend in trouble was in trouble with. HAProxy counts afresh in each new process, and the trouble goes on.
+/// The last failure of each backend. Preserves its start time across reloads, which reset HAProxy's counters.
 #[derive(Default)]
 struct Begun(BTreeMap<String, BackendTrouble>);
 
 impl Begun {
-    /// Has `trouble` have begun when it did, and notes it.
-    fn date(&mut self, trouble: &mut BackendTrouble) {
-        if let Some(before) = self.0.get(&trouble.backend) {
-            let mut down = before.down.iter();
-            let is_same = (before.is_down && trouble.is_down)
-                || (before.is_down == trouble.is_down
-                    && down.any(|name| trouble.down.contains(name)));
+    /// Records `failure`, and backdates it if it continues the backend's previous failure.
+    fn date(&mut self, failure: &mut BackendTrouble) {
+        if let Some(previous) = self.0.get(&failure.backend) {
+            let mut down = previous.down.iter();
+            let is_same = (previous.is_down && failure.is_down)
+                || (previous.is_down == failure.is_down
+                    && down.any(|name| failure.down.contains(name)));
             if is_same {
-                trouble.since_ms = trouble.since_ms.min(before.since_ms);
+                failure.since_ms = failure.since_ms.min(previous.since_ms);
             }
         }
-        self.0.insert(trouble.backend.clone(), trouble.clone());
+        self.0.insert(failure.backend.clone(), failure.clone());
     }
 
-    /// Forgets all but those of `backends`.
-    fn keep(&mut self, backends: impl Fn(&str) -> bool) {
-        self.0.retain(|name, _| backends(name));
+    fn keep(&mut self, predicate: impl Fn(&str) -> bool) {
+        self.0.retain(|name, _| predicate(name));
     }
 }
 
@@ -107,63 +102,64 @@ impl HealthLoop {
         }
     }
 
-    /// What HAProxy says of the rows in `mask`; none where it does not run, or does not answer, which others notice.
+    /// Fetches the rows selected by `mask`. Returns `None` if HAProxy is down or unresponsive, which the data plane
+    /// reports.
     async fn ask(&self, mask: u8) -> Option<Statistics> {
-        let words = self.inspector.words(mask, false).await.ok()??;
-        occupy(|| Statistics::parse(&words.stat)).ok()
+        let output = self.inspector.words(mask, false).await.ok()??;
+        occupy(|| Statistics::parse(&output.stat)).ok()
     }
 
     async fn look(&mut self) -> Option<()> {
         let mask = RowKind::Frontend.mask() | RowKind::Backend.mask();
-        let page = self.ask(mask).await?;
-        self.activity.see(&page);
-        self.traffic.observe(&page, self.runs.0, self.runs.2);
+        let statistics = self.ask(mask).await?;
+        self.activity.see(&statistics);
+        self.traffic.observe(&statistics, self.runs.0, self.runs.2);
         self.looks = self.looks.wrapping_add(1);
-        let backends = || page.of(RowKind::Backend);
-        let (well, lacking): (Vec<_>, Vec<_>) = backends().partition(|row| self.is_whole(*row));
-        for row in well {
-            let before = self.seen.remove(row.proxy());
-            let seen = Seen {
+        let backends = || statistics.of(RowKind::Backend);
+        let (healthy, degraded): (Vec<_>, Vec<_>) = backends().partition(|row| self.is_whole(*row));
+        for row in healthy {
+            let previous = self.seen.remove(row.proxy());
+            let snapshot = Seen {
                 figures: figures(row),
                 trouble: None,
-                all: before.and_then(|before| before.all),
+                all: previous.and_then(|previous| previous.all),
             };
-            self.seen.insert(row.proxy().to_owned(), seen);
+            self.seen.insert(row.proxy().to_owned(), snapshot);
         }
-        let is_turn = lacking.len() <= MANY || self.looks.is_multiple_of(LOOKS_BETWEEN);
+        let is_refresh_due = degraded.len() <= MANY || self.looks.is_multiple_of(LOOKS_BETWEEN);
         let has_changed = |row: &Row<'_>| {
-            let seen = self.seen.get(row.proxy());
-            seen.is_none_or(|seen| seen.figures != figures(*row))
+            let snapshot = self.seen.get(row.proxy());
+            snapshot.is_none_or(|snapshot| snapshot.figures != figures(*row))
         };
-        let asked = lacking.into_iter();
-        let asked: Vec<_> = asked.filter(|row| is_turn || has_changed(row)).collect();
-        let all = match asked.len() > MANY {
+        let to_refresh = degraded.into_iter();
+        let to_refresh: Vec<_> = to_refresh.filter(|row| is_refresh_due || has_changed(row)).collect();
+        let all_servers = match to_refresh.len() > MANY {
             true => Some(self.ask(RowKind::Server.mask()).await?),
             false => None,
         };
-        let mut pages = Vec::from_iter(all);
+        let mut pages = Vec::from_iter(all_servers);
         if pages.is_empty() {
-            for row in &asked {
+            for row in &to_refresh {
                 pages.push(self.inspector.servers_of(row.number("iid")?).await.ok()??);
             }
         }
         let servers = by_backend(&pages);
-        for row in asked {
-            let own = servers.get(row.proxy()).map_or(&[][..], Vec::as_slice);
-            self.see(row, own);
+        for row in to_refresh {
+            let backend_servers = servers.get(row.proxy()).map_or(&[][..], Vec::as_slice);
+            self.see(row, backend_servers);
         }
-        let there: std::collections::BTreeSet<_> = backends().map(Row::proxy).collect();
-        self.seen.retain(|name, _| there.contains(name.as_str()));
-        // Servers that a new process has not asked yet are UP there.
+        let existing: std::collections::BTreeSet<_> = backends().map(Row::proxy).collect();
+        self.seen.retain(|name, _| existing.contains(name.as_str()));
+        // A new process shows servers as UP until it has checked them, so start times are kept during fast polling.
         if Instant::now() >= self.closely_until {
-            let seen = &self.seen;
-            let is_ill = |name: &str| seen.get(name).is_some_and(|seen| seen.trouble.is_some());
-            self.begun.keep(is_ill);
+            let snapshot = &self.seen;
+            let is_failing = |name: &str| snapshot.get(name).is_some_and(|snapshot| snapshot.trouble.is_some());
+            self.begun.keep(is_failing);
         }
         Some(())
     }
 
-    /// Notes how `backend` is, which has `servers`.
+    /// Records the state of `backend` and its `servers`.
     fn see(&mut self, backend: Row<'_>, servers: &[Row<'_>]) {
         let needs_servers = self.inspector.needs_servers(backend.proxy());
         let now_ms = jiff::Timestamp::now().as_millisecond();
@@ -171,20 +167,20 @@ impl HealthLoop {
         if let Some(trouble) = &mut trouble {
             self.begun.date(trouble);
         }
-        let seen = Seen {
+        let snapshot = Seen {
             figures: figures(backend),
             trouble,
             all: all_serving(backend, servers),
         };
-        self.seen.insert(backend.proxy().to_owned(), seen);
+        self.seen.insert(backend.proxy().to_owned(), snapshot);
     }
 
-    /// Whether as many servers of a backend take requests as should. Then none has to be asked for.
+    /// Returns whether the expected number of servers is serving, so that server rows need not be fetched.
     fn is_whole(&self, backend: Row<'_>) -> bool {
         let expected = self.inspector.expected_servers(backend.proxy());
         let expected = expected.filter(|expected| *expected > 0).or_else(|| {
-            let seen = self.seen.get(backend.proxy())?;
-            seen.all.filter(|_| seen.trouble.is_none())
+            let snapshot = self.seen.get(backend.proxy())?;
+            snapshot.all.filter(|_| snapshot.trouble.is_none())
         });
         expected == Some(serving(backend))
     }
@@ -193,9 +189,9 @@ impl HealthLoop {
         let mut worst: Vec<_> = self
             .seen
             .values()
-            .filter_map(|seen| seen.trouble.clone())
+            .filter_map(|snapshot| snapshot.trouble.clone())
             .collect();
-        worst.sort_by_key(|trouble| (!trouble.is_down, trouble.since_ms));
+        worst.sort_by_key(|failure| (!failure.is_down, failure.since_ms));
         let more = worst.len().saturating_sub(REPORTED);
         worst.truncate(REPORTED);
         let backends = TroubledBackends {
@@ -206,19 +202,19 @@ impl HealthLoop {
     }
 }
 
-/// What changes when the servers of a backend do.
+/// Returns the backend columns that change when a server changes state.
 fn figures(backend: Row<'_>) -> [String; 4] {
     ["status", "act", "bck", "chkdown"]
         .map(|name| backend.field(name).unwrap_or_default().to_owned())
 }
 
-/// How many servers of a backend take requests, backups among them.
+/// Returns the number of servers that accept requests, including backups.
 fn serving(backend: Row<'_>) -> u64 {
     let count = |name| backend.number(name).unwrap_or_default();
     count("act") + count("bck")
 }
 
-/// The servers on `pages`, by their backends. In an outage all of a thousand backends are looked at.
+/// Groups server rows by backend in one pass, because an outage can affect thousands of backends.
 fn by_backend(pages: &[Statistics]) -> BTreeMap<&str, Vec<Row<'_>>> {
     let mut servers = BTreeMap::<_, Vec<_>>::new();
     for row in pages.iter().flat_map(|page| page.of(RowKind::Server)) {
@@ -227,7 +223,7 @@ fn by_backend(pages: &[Statistics]) -> BTreeMap<&str, Vec<Row<'_>>> {
     servers
 }
 
-/// How many servers of `backend` take requests, where all of its `servers` do.
+/// Returns the backend's server count if all of `servers` are serving.
 fn all_serving(backend: Row<'_>, servers: &[Row<'_>]) -> Option<u64> {
     let is_all = servers.iter().all(|row| serves(ServerState::of(*row)));
     is_all.then(|| serving(backend))
@@ -237,18 +233,18 @@ fn is_backup(server: Row<'_>) -> bool {
     server.number("bck").is_some_and(|count| count > 0)
 }
 
-/// Whether a server takes requests, or is about to be asked whether it can.
+/// Returns whether a server accepts requests or awaits its first health check.
 fn serves(state: ServerState) -> bool {
     use ServerState::{GoingDown, Unchecked, Untested, Up};
     matches!(state, Up | GoingDown | Unchecked | Untested)
 }
 
-/// Whether a server should take requests and does not.
+/// Returns whether a server is out of service because of failed health checks.
 fn is_down(state: ServerState) -> bool {
     matches!(state, ServerState::Down | ServerState::GoingUp)
 }
 
-/// What is wrong with the servers of `backend`; nothing where all that should take requests do.
+/// Returns the failure of `backend`, or `None` if it is healthy.
 fn trouble(
     backend: Row<'_>,
     servers: &[Row<'_>],
@@ -266,14 +262,14 @@ fn trouble(
     if (is_empty && !needs_servers) || (serving > 0 && down.is_empty()) {
         return None;
     }
-    let of_backups = |backups: bool| {
-        let alike = servers
+    let enabled_servers = |backups: bool| {
+        let tier = servers
             .iter()
             .filter(move |(row, _)| is_backup(*row) == backups);
-        alike.filter(|(_, state)| serves(*state) || is_down(*state))
+        tier.filter(|(_, state)| serves(*state) || is_down(*state))
     };
-    let is_active_up = of_backups(false).any(|(_, state)| serves(*state));
-    let up = of_backups(!is_active_up).filter(|(_, state)| serves(*state));
+    let is_active_up = enabled_servers(false).any(|(_, state)| serves(*state));
+    let up = enabled_servers(!is_active_up).filter(|(_, state)| serves(*state));
     let seconds = |row: Row<'_>| row.number("lastchg").unwrap_or_default();
     let since = match serving {
         0 => seconds(backend),
@@ -290,7 +286,7 @@ fn trouble(
         backend: backend.proxy().to_owned(),
         is_down: serving == 0,
         up: count(up.count()),
-        wanted: count(of_backups(false).count()),
+        wanted: count(enabled_servers(false).count()),
         cause: match down.first() {
             Some((row, _)) => check_words(*row),
             None if is_empty => NO_SERVERS.to_owned(),
@@ -305,11 +301,11 @@ fn trouble(
     })
 }
 
-/// What the last check of a server said: `Layer4 connection problem: Connection refused`.
+/// Formats a server's last check result, such as `Layer4 connection problem: Connection refused`.
 fn check_words(server: Row<'_>) -> String {
-    let said = [server.field("check_desc"), server.field("last_chk")];
-    let said = said.into_iter().flatten().collect::<Vec<_>>().join(": ");
-    said.chars().take(MAX_CAUSE).collect()
+    let parts = [server.field("check_desc"), server.field("last_chk")];
+    let parts = parts.into_iter().flatten().collect::<Vec<_>>().join(": ");
+    parts.chars().take(MAX_CAUSE).collect()
 }
 
 fn count(count: usize) -> u32 {
@@ -322,26 +318,26 @@ impl Reconcile for HealthLoop {
     async fn changed(&mut self) {
         let known = self.runs;
         watch_for(&mut self.view, |view| runs(view) != known).await;
-        // Changes may come faster than there is anything to see.
+        // Limits the poll rate during a burst of changes.
         tokio::time::sleep_until(self.last_look + CLOSE_INTERVAL).await;
     }
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
-        let now_runs = runs(&self.view.borrow_and_update());
-        if now_runs != self.runs {
-            self.runs = now_runs;
-            // What was there before says nothing of what is there now.
+        let running = runs(&self.view.borrow_and_update());
+        if running != self.runs {
+            self.runs = running;
+            // The snapshots describe the previous configuration or process.
             self.seen.clear();
             self.closely_until = Instant::now() + CLOSELY;
         }
         self.last_look = Instant::now();
-        let has_answered = self.look().await.is_some();
-        if !has_answered {
-            // What HAProxy does not say is not known, and never well or ill: the data plane's health says that it is silent.
+        let has_responded = self.look().await.is_some();
+        if !has_responded {
+            // Backend states are unknown, so none are reported. The data plane reports that HAProxy is unresponsive.
             self.seen.clear();
         }
         self.report();
-        let is_sampled = has_answered && self.traffic.is_analysing();
+        let is_sampled = has_responded && self.traffic.is_analysing();
         if Instant::now() < self.closely_until || is_sampled {
             return Outcome::later(
                 CLOSE_INTERVAL,
@@ -387,28 +383,28 @@ mod tests {
     }
 
     #[test]
-    fn a_trouble_goes_on_over_a_reload_and_another_begins() {
-        let mut begun = Begun::default();
-        let mut date = |name: &str, down: &[&str], since_ms| {
-            let mut trouble = BackendTrouble {
+    fn failure_start_time_survives_reload() {
+        let mut starts = Begun::default();
+        let mut record = |name: &str, down: &[&str], since_ms| {
+            let mut failure = BackendTrouble {
                 down: down.iter().map(ToString::to_string).collect(),
                 since_ms,
                 ..of(name).unwrap()
             };
-            begun.date(&mut trouble);
-            trouble.since_ms
+            starts.date(&mut failure);
+            failure.since_ms
         };
-        assert_eq!(date("site", &["s1"], 5_000), 5_000);
-        assert_eq!(date("site", &["s1", "s3"], 9_000), 5_000);
-        assert_eq!(date("site", &["s4"], 9_500), 9_500, "another server");
-        assert_eq!(date("dead", &["s1"], 7_000), 7_000);
-        assert_eq!(date("dead", &["s2"], 9_000), 7_000, "the backend is still down");
-        begun.keep(|name| name == "dead");
-        assert_eq!(begun.0.len(), 1);
+        assert_eq!(record("site", &["s1"], 5_000), 5_000);
+        assert_eq!(record("site", &["s1", "s3"], 9_000), 5_000);
+        assert_eq!(record("site", &["s4"], 9_500), 9_500, "another server");
+        assert_eq!(record("dead", &["s1"], 7_000), 7_000);
+        assert_eq!(record("dead", &["s2"], 9_000), 7_000, "the backend is still down");
+        starts.keep(|name| name == "dead");
+        assert_eq!(starts.0.len(), 1);
     }
 
     #[test]
-    fn a_backend_is_whole_when_all_serve_that_it_has() {
+    fn full_count_requires_all_servers_serving() {
         let page = Statistics::parse(PAGE).unwrap();
         let all = |name| all_serving(page.backend(name).unwrap(), &servers(&page, name));
         assert_eq!((all("site"), all("spare"), all("well")), (None, None, None));
@@ -423,15 +419,15 @@ mod tests {
     }
 
     #[test]
-    fn a_backend_without_servers_is_down_for_its_clients() {
+    fn empty_backend_is_down() {
         let page = Statistics::parse(PAGE).unwrap();
-        let none = trouble(page.backend("none").unwrap(), &[], true, 100_000).unwrap();
-        assert_eq!((none.is_down, none.up, none.wanted), (true, 0, 0));
-        assert_eq!(none.cause, NO_SERVERS);
+        let failure = trouble(page.backend("none").unwrap(), &[], true, 100_000).unwrap();
+        assert_eq!((failure.is_down, failure.up, failure.wanted), (true, 0, 0));
+        assert_eq!(failure.cause, NO_SERVERS);
     }
 
     #[test]
-    fn a_backend_is_in_trouble_when_servers_that_should_serve_do_not() {
+    fn down_servers_are_reported() {
         let site = of("site").unwrap();
         assert_eq!((site.is_down, site.up, site.wanted), (false, 1, 2));
         assert_eq!(site.down, ["s1"]);

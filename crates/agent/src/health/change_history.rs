@@ -1,4 +1,4 @@
-//! The search for the change of the spec that may have caused a backend's trouble. A change that left the backend alone did not.
+//! Finds the spec change that may have caused a backend failure. Changes that did not affect the backend are skipped.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,19 +12,17 @@ use parking_lot::Mutex;
 
 use super::backends::SOON_MS;
 
-/// A change may seem to come so much after what it has brought about: clocks differ.
+/// The allowed clock skew: a change may appear to be this much later than the failure that it caused.
 const CLOCKS_MS: i64 = 1_000;
-/// How many changes before a trouble are looked at.
 const MOST: usize = 8;
-/// How many answers are remembered: the same is asked whenever somebody wants to know how the fleet is.
+/// Results are cached because every status request repeats the same searches.
 const REMEMBERED: usize = 32;
 
-/// The newest spec, a backend, and since when it is in trouble.
+/// The latest spec, the backend name and the start time of the failure.
 type Question = (Stamp, String, i64);
-/// A question with its answer.
 type Answered = (Question, Option<Header>);
 
-/// Finds changes in the fleet's history. Cheap to clone; all clones are one.
+/// Searches the spec history. Clones share the cache.
 #[derive(Clone)]
 pub(crate) struct ChangeHistory {
     cluster: Cluster,
@@ -41,34 +39,34 @@ impl ChangeHistory {
         }
     }
 
-    /// The newest spec that had changed `backend`, or what all backends share, when a trouble began at `since_ms` (in milliseconds
-    /// since 1970); none where that was long before, or nobody knows.
+    /// Returns the latest spec that changed `backend`, or shared settings, shortly before the Unix time `since_ms`.
+    /// Returns `None` if there is no such spec or the history is unavailable.
     pub(crate) fn before(&self, backend: &str, since_ms: i64) -> Option<Header> {
         let newest = self.specs.document()?;
-        let question = (newest.stamp(), backend.to_owned(), since_ms);
-        let mut answers = self.answers.lock();
-        if let Some((_, known)) = answers.iter().find(|(known, _)| *known == question) {
-            return known.clone();
+        let key = (newest.stamp(), backend.to_owned(), since_ms);
+        let mut cache = self.answers.lock();
+        if let Some((_, cached)) = cache.iter().find(|(cached, _)| *cached == key) {
+            return cached.clone();
         }
-        let found = self.find(newest, backend, since_ms);
-        answers.push_front((question, found.clone()));
-        answers.truncate(REMEMBERED);
-        found
+        let change = self.find(newest, backend, since_ms);
+        cache.push_front((key, change.clone()));
+        cache.truncate(REMEMBERED);
+        change
     }
 
     fn find(&self, newest: Arc<Document>, backend: &str, since_ms: i64) -> Option<Header> {
         let mut document = newest;
         for _ in 0..MOST {
             let header = document.header().clone();
-            let after = since_ms.saturating_sub(header.written_at_ms);
-            if after >= SOON_MS {
+            let delay_ms = since_ms.saturating_sub(header.written_at_ms);
+            if delay_ms >= SOON_MS {
                 return None;
             }
-            // The first of all has changed nothing.
+            // The first revision has no parent and does not count as a change.
             let parent = header.parent?.revision;
             let parent = self.cluster.revision(DocumentKind::Spec, parent);
             let parent = Arc::new(parent.ok()??);
-            let is_before = after >= -CLOCKS_MS;
+            let is_before = delay_ms >= -CLOCKS_MS;
             if is_before && self.has_changed(backend, &parent, &document) {
                 return Some(header);
             }
@@ -85,32 +83,32 @@ impl ChangeHistory {
     }
 }
 
-/// Whether `after` says anything else than `before` of `backend`, or of what all backends share.
+/// Returns whether the specs differ in `backend` or in settings that all backends share.
 fn has_changed(backend: &str, before: &Spec, after: &Spec) -> bool {
     if before.template.is_some() || after.template.is_some() {
         return before != after;
     }
-    let own = |spec: &Spec| {
+    let find_backend = |spec: &Spec| {
         let mut backends = spec.backends.iter();
-        backends.find(|one| one.name == backend).cloned()
+        backends.find(|entry| entry.name == backend).cloned()
     };
-    let is_of = |one: &&LoadBalancer| {
-        let mut listeners = one.listeners.iter();
-        listeners.any(|listener| one.backend(listener.port) == backend)
+    let owns_backend = |entry: &&LoadBalancer| {
+        let mut listeners = entry.listeners.iter();
+        listeners.any(|listener| entry.backend(listener.port) == backend)
     };
-    let balancer = |spec: &Spec| spec.load_balancers.iter().find(is_of).cloned();
+    let balancer = |spec: &Spec| spec.load_balancers.iter().find(owns_backend).cloned();
     let shared = |spec: &Spec| {
         let (global, defaults) = (spec.global.clone(), spec.defaults.clone());
         (global, defaults, spec.discovery.clone())
     };
     let is_same_text = |before: &Option<String>, after: &Option<String>| {
         let about = |text: &'_ Option<String>| {
-            let words = text.as_deref().map(|text| about(text, backend));
-            words.unwrap_or_default().join(" ")
+            let tokens = text.as_deref().map(|text| about(text, backend));
+            tokens.unwrap_or_default().join(" ")
         };
         before == after || about(before) == about(after)
     };
-    own(before) != own(after)
+    find_backend(before) != find_backend(after)
         || balancer(before) != balancer(after)
         || shared(before) != shared(after)
         || !is_same_text(&before.raw, &after.raw)
@@ -132,7 +130,7 @@ backends:
 ";
 
     #[test]
-    fn a_backend_is_changed_by_what_is_said_of_it_or_of_all() {
+    fn only_own_and_shared_settings_change_a_backend() {
         let changed = |after: &str| {
             let spec = |text| load(text).unwrap().spec;
             has_changed("site", &spec(SPEC), &spec(after))
@@ -149,7 +147,7 @@ backends:
     }
 
     #[test]
-    fn the_same_holds_of_a_whole_configuration() {
+    fn changes_are_detected_in_native_haproxy_cfg() {
         let changed = |from: &str, to: &str| {
             let text = "defaults\n timeout connect 1s\nbackend site\n server s :1\nbackend api\n server s :2\n";
             let spec = |text: &str| Spec {

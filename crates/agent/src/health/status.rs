@@ -1,4 +1,4 @@
-//! The fleet as this node sees it.
+//! The status RPCs, which describe the fleet from this node's point of view.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -27,7 +27,7 @@ use super::activity::Activity;
 use super::change_history::ChangeHistory;
 use super::{Scene, judge};
 
-/// The status of the fleet, now and after each change.
+/// A stream that yields the current status and then one status per change.
 pub(crate) type Watch = BoxStream<'static, Result<v1::FleetStatus, Status>>;
 
 pub(crate) async fn get(
@@ -61,19 +61,19 @@ pub(crate) async fn node(
     let status = source.status(&view);
     let mut nodes = status.nodes.into_iter();
     let reloads = source.local.reloads.newest_first().into_iter();
-    let seen = source.local.last_seen.borrow().clone();
-    let figures = source.local.figures().await;
-    if let Err(error) = &figures {
+    let observed = source.local.last_seen.borrow().clone();
+    let counters = source.local.figures().await;
+    if let Err(error) = &counters {
         tracing::warn!(error = %with_causes(error), "failed to read HAProxy's connection count");
     }
-    let figures = figures.ok();
+    let counters = counters.ok();
     Ok(Response::new(v1::NodeDetail {
         node: nodes.find(|node| node.id == source.fleet.node.as_str()),
         reloads: reloads.map(Into::into).collect(),
-        old_processes: old_processes(&seen.old_processes, figures.as_ref()),
-        drift: seen.drift,
-        overrides_revision: text(seen.overrides),
-        current_connections: figures.map(|figures| figures.serving_connections()),
+        old_processes: old_processes(&observed.old_processes, counters.as_ref()),
+        drift: observed.drift,
+        overrides_revision: text(observed.overrides),
+        current_connections: counters.map(|counters| counters.serving_connections()),
         activity: source.activity.newest(),
         taken_out: source
             .local
@@ -86,21 +86,22 @@ pub(crate) async fn node(
     }))
 }
 
-/// The processes that finish, oldest first: those that were `seen`, and one that was told since, with their connections of now.
-fn old_processes(seen: &[OldProcess], figures: Option<&NodeFigures>) -> Vec<v1::OldProcess> {
-    let now = |pid: u32| figures.and_then(|figures| figures.old.get(&pid)).copied();
-    let told = |pid, age, connections| v1::OldProcess {
+/// Lists the old processes with their current connection counts, oldest first. Includes processes that were replaced
+/// after `observed` was recorded.
+fn old_processes(observed: &[OldProcess], counters: Option<&NodeFigures>) -> Vec<v1::OldProcess> {
+    let current_connections = |pid: u32| counters.and_then(|counters| counters.old.get(&pid)).copied();
+    let to_message = |pid, age, connections| v1::OldProcess {
         pid,
         age: Some(duration(age)),
         connections: u32::try_from(connections).unwrap_or(u32::MAX),
     };
-    let known = seen.iter().map(|old| {
-        let connections = now(old.pid).unwrap_or(old.connections.into());
-        told(old.pid, old.age, connections)
+    let known = observed.iter().map(|old| {
+        let connections = current_connections(old.pid).unwrap_or(old.connections.into());
+        to_message(old.pid, old.age, connections)
     });
-    let new = figures.iter().flat_map(|figures| &figures.old);
-    let new = new.filter(|(pid, _)| seen.iter().all(|old| old.pid != **pid));
-    let new = new.map(|(pid, connections)| told(*pid, Duration::ZERO, *connections));
+    let new = counters.iter().flat_map(|counters| &counters.old);
+    let new = new.filter(|(pid, _)| observed.iter().all(|old| old.pid != **pid));
+    let new = new.map(|(pid, connections)| to_message(*pid, Duration::ZERO, *connections));
     known.chain(new).collect()
 }
 
@@ -118,13 +119,13 @@ impl CriticalProblems for StatusSource {
         let view = self.fleet.view();
         let problems = self.problems(&view, None).into_iter();
         let critical = problems.filter(|problem| problem.level == Level::Critical);
-        let named = critical.map(|problem| format!("{} {}", problem.id, problem.subject));
-        named.map(|name| name.trim_end().to_owned()).collect()
+        let keys = critical.map(|problem| format!("{} {}", problem.id, problem.subject));
+        keys.map(|name| name.trim_end().to_owned()).collect()
     }
 }
 
 impl StatusSource {
-    /// What is wrong with the fleet as this node sees it, the worst first; and with the certificate of whoever asks.
+    /// Returns the fleet's problems, most severe first, including any problem with the caller's certificate.
     pub(crate) fn problems(&self, view: &View, caller: Option<&CertificateFacts>) -> Vec<Problem> {
         let spec = self
             .fleet
@@ -150,22 +151,22 @@ impl StatusSource {
         })
     }
 
-    /// What the certificate of the fleet's issuer says, if it has one.
+    /// Returns the certificate details of the fleet's intermediate CA, if it has one.
     pub(crate) fn issuer(&self) -> Option<CertificateFacts> {
         let secrets = self.fleet.secrets.open().ok()?;
         issuer::describe(secrets.issuer()?).ok()
     }
 
-    /// The fleet as this node sees it.
+    /// Returns the fleet status without caller-specific problems.
     pub(crate) fn status(&self, view: &View) -> v1::FleetStatus {
         self.status_for(view, None)
     }
 
-    /// The same for somebody with a certificate, who is told when that ends soon.
+    /// Returns the fleet status, with a warning if the caller's certificate expires soon.
     fn status_for(&self, view: &View, caller: Option<&CertificateFacts>) -> v1::FleetStatus {
         let overrides = self.fleet.overrides.holding();
         let problems = self.problems(view, caller);
-        let apart = clocks::apart(view);
+        let clock_skews = clocks::apart(view);
         let leader = view.leadership.leader.as_ref();
         let spec = self.fleet.specs.document();
         let spec = spec.map(|spec| spec.stamp().digest);
@@ -173,17 +174,18 @@ impl StatusSource {
         let nodes = view.members.iter().map(|member| {
             let id = &member.report.id;
             let drain = overrides.nodes.get(id);
-            let is_canary = rollout.as_ref().is_some_and(|one| one.nodes.contains(id));
+            let is_canary = rollout.as_ref().is_some_and(|rollout| rollout.nodes.contains(id));
             let mut status = node_status(member);
             if member.report.tries.is_some() && !is_canary {
-                // It is about to run the fleet's spec again, and whoever waits for that waits for this node too.
+                // The node is about to revert to the fleet's spec, so clients that wait for convergence must include
+                // it.
                 status.own_configuration = None;
                 status.tries.clear();
             }
             v1::NodeStatus {
                 leader: leader == Some(id),
                 drained: drain.map(|drain| Provenance::clone(&drain.provenance).into()),
-                clock_ahead: apart.get(id).map(|seconds| pbjson_types::Duration {
+                clock_ahead: clock_skews.get(id).map(|seconds| pbjson_types::Duration {
                     seconds: *seconds,
                     nanos: 0,
                 }),
@@ -220,7 +222,6 @@ impl StatusSource {
     }
 }
 
-/// What the certificate of `caller` says.
 pub(crate) fn facts_of(caller: &Caller) -> Option<CertificateFacts> {
     certificate::facts(&caller.certificate).ok()
 }
@@ -242,7 +243,7 @@ fn leadership(view: &View) -> v1::Leadership {
     }
 }
 
-/// What a member says of itself, and whether it lives.
+/// Converts a member's report and liveness to the API message.
 fn node_status(member: &Member) -> v1::NodeStatus {
     use v1::node_status::Liveness as Told;
     let report = member.report.as_ref().clone();
@@ -287,7 +288,7 @@ fn node_status(member: &Member) -> v1::NodeStatus {
         origin: text(report.origin),
         knows_origins: report.knows_origins,
         answers: report.answers.map(Into::into),
-        // What others say of it is added by who asks for it.
+        // The caller fills in the fields that do not come from the node's own report.
         leader: false,
         drained: None,
         clock_ahead: None,
@@ -303,7 +304,7 @@ fn removed_node((node, removal): (NodeId, Removal)) -> v1::RemovedNode {
     }
 }
 
-/// As the API says what may be absent.
+/// Converts `None` to the empty string, which the API uses for absent values.
 fn text(value: Option<impl ToString>) -> String {
     value.map(|value| value.to_string()).unwrap_or_default()
 }

@@ -1,5 +1,6 @@
-//! What this node finds wrong with its machine: its disk, its address, its ports, its paths to other nodes; and what of the agent's file
-//! does not suit it. Nobody else can tell, and an agent that only suffers from it looks well to everybody.
+//! Detects faults in the host's disk, addresses, ports and network paths, and questionable settings in `agent.toml`.
+//!
+//! Only the node itself can observe these conditions. Without its report, it would look healthy to its peers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -21,25 +22,23 @@ use hafleet_state::{Activation, Outcome, Pace, Reconcile, SpecCache};
 use crate::config::Config;
 use crate::ports::Ports;
 
-/// Nothing here costs more than a call to the kernel.
+/// The checks are cheap system calls, so they can run often.
 pub(crate) const PACE: Pace = Pace::every_ms(2_000);
-/// A path that is cut for less is a node that is just being restarted.
+/// Shorter outages are ignored because they usually mean that the peer is restarting.
 const CUT_FOR: Duration = Duration::from_secs(4);
-/// The most paths that are named.
 const NAMED: usize = 3;
 
-/// Looks at the machine again and again.
+/// The control loop that checks the host and gossips its conditions.
 pub(crate) struct MachineLoop {
     cluster: Cluster,
-    /// Where the agent's files are.
     data: PathBuf,
-    /// Where the agent listens, and where clients reach HAProxy.
+    /// The agent's listen address and HAProxy's client-facing address.
     addresses: Vec<IpAddr>,
-    /// What the agent's file says that is not well.
+    /// Conditions caused by `agent.toml`, which are fixed at startup.
     settings: BTreeMap<MachineTrouble, String>,
-    /// The tokens of the listener for machines, which may change meanwhile.
+    /// The HTTP listener's token files, which may change at runtime.
     tokens: Vec<PathBuf>,
-    /// All that the machine had when it was last looked at.
+    /// All of the host's addresses at the last check.
     all: BTreeSet<IpAddr>,
     ports: Ports,
     inspector: Inspector,
@@ -50,9 +49,9 @@ pub(crate) struct MachineLoop {
 }
 
 impl MachineLoop {
-    pub(crate) fn new(config: &Config, ports: Ports, renderer: &Renderer, moving: Trouble) -> Self {
+    pub(crate) fn new(config: &Config, ports: Ports, renderer: &Renderer, unserved_vips: Trouble) -> Self {
         let addresses = [config.listen().ip(), config.haproxy.address].into_iter();
-        // That of a machine behind address translation never was its own.
+        // An address behind NAT is never local, so it is not monitored.
         let addresses = addresses.filter(|address| !address.is_unspecified() && is_own(*address));
         Self {
             cluster: renderer.fleet.cluster.clone(),
@@ -69,78 +68,78 @@ impl MachineLoop {
             inspector: renderer.inspector.clone(),
             specs: renderer.fleet.specs.clone(),
             lists: renderer.lists.clone(),
-            moving,
+            moving: unserved_vips,
             told: BTreeMap::new(),
         }
     }
 
-    /// The ports that the agent and HAProxy have to do without, and who has them.
+    /// Describes the ports that the agent or HAProxy cannot bind, and the processes that use them.
     fn missing_ports(&self) -> Option<String> {
-        let left_out = self.inspector.left_out();
-        let left_out =
-            (!left_out.is_empty()).then(|| format!("HAProxy is running without {}", left_out.join(", ")));
-        let all: Vec<_> = self.ports.missing().into_iter().chain(left_out).collect();
-        (!all.is_empty()).then(|| all.join(", "))
+        let unbound = self.inspector.left_out();
+        let unbound =
+            (!unbound.is_empty()).then(|| format!("HAProxy is running without {}", unbound.join(", ")));
+        let missing: Vec<_> = self.ports.missing().into_iter().chain(unbound).collect();
+        (!missing.is_empty()).then(|| missing.join(", "))
     }
 
     fn lost_address(&self, view: &View) -> Option<String> {
         let mut addresses = self.addresses.iter();
         let lost = addresses.find(|address| !is_own(**address))?;
-        let others = view.members.iter().filter(|member| !member.is_self);
-        let now = others
+        let peers = view.members.iter().filter(|member| !member.is_self);
+        let current = peers
             .filter_map(|member| source_for(member.report.address))
-            .find(|now| now != lost);
-        let has = now.map_or_else(String::new, |now| format!("; its address is now {now}"));
+            .find(|current| current != lost);
+        let suffix = current.map_or_else(String::new, |current| format!("; its address is now {current}"));
         Some(format!(
-            "{lost} is no longer assigned to this machine{has}"
+            "{lost} is no longer assigned to this machine{suffix}"
         ))
     }
 }
 
-/// What `config` says that keeps no agent from starting, and that somebody should know.
+/// Returns the settings that deserve a warning but do not prevent startup.
 fn of_settings(config: &Config) -> BTreeMap<MachineTrouble, String> {
     let lb_agent = config.lb_agent.as_ref();
     let unknown = lb_agent
-        .map(|part| part.local_users().1)
+        .map(|settings| settings.local_users().1)
         .unwrap_or_default();
     let users = (!unknown.is_empty()).then(|| unknown.join(", "));
-    let clear = config.elb.as_ref().and_then(elb::Settings::clear);
-    let found = [
+    let plaintext_address = config.elb.as_ref().and_then(elb::Settings::clear);
+    let conditions = [
         (MachineTrouble::Users, users),
-        (MachineTrouble::Clear, clear.map(|at| at.to_string())),
+        (MachineTrouble::Clear, plaintext_address.map(|address| address.to_string())),
     ];
-    let found = found.into_iter();
-    found
-        .filter_map(|(kind, words)| Some((kind, words?)))
+    let conditions = conditions.into_iter();
+    conditions
+        .filter_map(|(kind, detail)| Some((kind, detail?)))
         .collect()
 }
 
-/// That the disk of `data` is full. A node that has nothing to write would not learn it before the next change, which it then misses.
-fn full_disk(data: &Path) -> Option<String> {
-    let disk = occupy(|| rustix::fs::statvfs(data)).ok()?;
+/// Reports a full disk. An idle node would otherwise notice only when it fails to store the next change.
+fn full_disk(data_dir: &Path) -> Option<String> {
+    let disk = occupy(|| rustix::fs::statvfs(data_dir)).ok()?;
     let free = match rustix::process::geteuid().is_root() {
         true => disk.f_bfree,
         false => disk.f_bavail,
     };
-    // File systems without a size say 0 of both.
+    // File systems without a size report zero total and zero free blocks.
     let is_full = disk.f_blocks > 0 && free.saturating_mul(disk.f_frsize) < ROOM_BYTES as u64;
-    is_full.then(|| format!("No space left on the disk of {}", data.display()))
+    is_full.then(|| format!("No space left on the disk of {}", data_dir.display()))
 }
 
-/// Whether the machine has `address`. One that cannot be told is taken for its own.
+/// Returns whether `address` is assigned to this host. Assumes that it is if the check fails.
 fn is_own(address: IpAddr) -> bool {
     let bound = UdpSocket::bind((address, 0));
     !bound.is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
 }
 
-/// The live nodes that have not answered this one for some time, though others hear of them: `lb2 at 192.0.2.12:7440, …`.
+/// Lists the peers that are live according to gossip but not directly reachable: `lb2 at 192.0.2.12:7440, …`.
 fn cut_paths(view: &View) -> Option<String> {
-    let cut = view.members.iter().filter_map(|member| {
-        let words = format!("{} at {}", member.report.id, member.report.address);
-        (member.cut_off_for()? >= CUT_FOR).then_some(words)
+    let peers = view.members.iter().filter_map(|member| {
+        let detail = format!("{} at {}", member.report.id, member.report.address);
+        (member.cut_off_for()? >= CUT_FOR).then_some(detail)
     });
-    let cut: Vec<_> = cut.take(NAMED).collect();
-    (!cut.is_empty()).then(|| cut.join(", "))
+    let peers: Vec<_> = peers.take(NAMED).collect();
+    (!peers.is_empty()).then(|| peers.join(", "))
 }
 
 impl Reconcile for MachineLoop {
@@ -148,13 +147,13 @@ impl Reconcile for MachineLoop {
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
         let view = self.cluster.view().borrow().clone();
-        let all = machine_addresses();
-        if all != self.all {
-            self.all.clone_from(&all);
-            self.cluster.report(|report| report.machine = all);
+        let addresses = machine_addresses();
+        if addresses != self.all {
+            self.all.clone_from(&addresses);
+            self.cluster.report(|report| report.machine = addresses);
         }
         let disk = self.cluster.storage_trouble();
-        let found = [
+        let conditions = [
             (MachineTrouble::Disk, disk.or_else(|| full_disk(&self.data))),
             (MachineTrouble::Address, self.lost_address(&view)),
             (MachineTrouble::Path, cut_paths(&view)),
@@ -169,56 +168,56 @@ impl Reconcile for MachineLoop {
                 self.cluster.twin().map(|twin| twin.to_string()),
             ),
         ];
-        let found = found
+        let conditions = conditions
             .into_iter()
-            .filter_map(|(kind, words)| Some((kind, words?)));
+            .filter_map(|(kind, detail)| Some((kind, detail?)));
         let spec = self.specs.newest();
         let spec = spec.as_ref().map(|newest| &newest.spec);
         let lists = occupy(|| self.lists.troubles(spec)).into_iter();
-        let lists = lists.filter_map(|(kind, words)| Some((kind, words?)));
-        let found: BTreeMap<_, _> = found.chain(lists).chain(self.settings.clone()).collect();
-        if found == self.told {
+        let lists = lists.filter_map(|(kind, detail)| Some((kind, detail?)));
+        let conditions: BTreeMap<_, _> = conditions.chain(lists).chain(self.settings.clone()).collect();
+        if conditions == self.told {
             return Outcome::Done;
         }
-        for (kind, words) in &found {
+        for (kind, detail) in &conditions {
             match kind {
                 _ if self.told.contains_key(kind) => {}
                 MachineTrouble::Path => {
-                    tracing::warn!("cannot reach {words}, although other nodes can");
+                    tracing::warn!("cannot reach {detail}, although other nodes can");
                 }
                 MachineTrouble::Twin => {
-                    tracing::warn!("another machine is using this node's ID: {words}");
+                    tracing::warn!("another machine is using this node's ID: {detail}");
                 }
                 MachineTrouble::Users => {
-                    tracing::warn!("lb_agent.users lists an invalid user: {words}");
+                    tracing::warn!("lb_agent.users lists an invalid user: {detail}");
                 }
                 MachineTrouble::Clear => {
-                    tracing::warn!("private keys are uploaded to {words} without TLS");
+                    tracing::warn!("private keys are uploaded to {detail} without TLS");
                 }
                 MachineTrouble::Lists => {
-                    tracing::warn!("address list update rejected: {words}");
+                    tracing::warn!("address list update rejected: {detail}");
                 }
                 MachineTrouble::Lines => {
-                    tracing::warn!("address list has invalid or unsafe lines: {words}");
+                    tracing::warn!("address list has invalid or unsafe lines: {detail}");
                 }
                 MachineTrouble::Keepalived => {
                     tracing::warn!(
-                        "`hafleet agent vrrp` is not running, so this node cannot take over {words}"
+                        "`hafleet agent vrrp` is not running, so this node cannot take over {detail}"
                     );
                 }
                 MachineTrouble::Port => {
-                    tracing::warn!("continuing without a port: {words}");
+                    tracing::warn!("continuing without a port: {detail}");
                 }
-                _ => tracing::warn!("{words}"),
+                _ => tracing::warn!("{detail}"),
             }
         }
-        for kind in self.told.keys().filter(|kind| !found.contains_key(*kind)) {
+        for kind in self.told.keys().filter(|kind| !conditions.contains_key(*kind)) {
             tracing::info!(?kind, "host condition cleared");
         }
-        self.told.clone_from(&found);
+        self.told.clone_from(&conditions);
         self.cluster.report(|report| {
             report.troubles.retain(|kind, _| kind.is_of_spec());
-            report.troubles.extend(found);
+            report.troubles.extend(conditions);
         });
         Outcome::Done
     }
@@ -229,10 +228,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_is_the_machines_or_not() {
+    fn local_addresses_are_detected() {
         assert!(is_own("127.0.0.1".parse().unwrap()));
         assert!(!is_own("192.0.2.77".parse().unwrap()));
-        let here = source_for("127.0.0.1:9".parse().unwrap());
-        assert_eq!(here, Some("127.0.0.1".parse().unwrap()));
+        let source = source_for("127.0.0.1:9".parse().unwrap());
+        assert_eq!(source, Some("127.0.0.1".parse().unwrap()));
     }
 }

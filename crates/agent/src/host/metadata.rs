@@ -1,5 +1,6 @@
-//! What EC2 knows of this node: its addresses, and which instance it is. The instance metadata service is asked before the node first
-//! speaks of itself, and again and again: a public address may be another one from one day to the next.
+//! Reads this node's addresses and instance ID from the EC2 instance metadata service (IMDS).
+//!
+//! IMDS is queried before the node's first report. Addresses are then polled, because a public address can change.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -15,42 +16,41 @@ use tokio::time::timeout;
 
 use crate::config::Fact;
 
-/// The metadata service is on the machine's own link, and what it says hardly ever changes.
+/// IMDS is link-local and its responses rarely change.
 pub(crate) const ADDRESSES_PACE: Pace = Pace::every_ms(60_000).backoff_ms(1_000, 60_000);
-/// An instance stays the one that it is.
+/// The instance ID never changes, so this only matters for retries.
 pub(crate) const INSTANCE_PACE: Pace = Pace::every_ms(3_600_000).backoff_ms(5_000, 300_000);
-/// How long the start of an agent waits for the metadata service. A node that begins without its address is not published
-/// until it has it.
+/// How long startup waits for IMDS. A node is not published in DNS until its address is known.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Keeps what the node says of its addresses equal to what EC2 says of them.
+/// The control loop that keeps the node's reported addresses in sync with IMDS.
 pub(crate) struct AddressesLoop {
     pub(crate) sources: BTreeMap<NodeAddress, Fact<IpAddr>>,
     pub(crate) known: BTreeMap<NodeAddress, IpAddr>,
     pub(crate) cluster: Cluster,
 }
 
-/// Has this node say which instance it is.
+/// The control loop that retries the instance lookup if it failed at startup.
 pub(crate) struct InstanceLoop {
     pub(crate) source: Option<Fact<InstanceName>>,
     pub(crate) known: Option<InstanceName>,
     pub(crate) cluster: Cluster,
 }
 
-/// The addresses that are known when the agent starts.
+/// Returns the configured addresses and those that IMDS provides within the startup timeout.
 pub(crate) async fn addresses_at_start(
     sources: &BTreeMap<NodeAddress, Fact<IpAddr>>,
 ) -> BTreeMap<NodeAddress, IpAddr> {
-    let given = sources.iter().filter_map(|(kind, source)| match source {
+    let configured = sources.iter().filter_map(|(kind, source)| match source {
         Fact::Given(address) => Some((*kind, *address)),
         Fact::Metadata => None,
     });
-    let mut known = given.collect();
+    let mut known = configured.collect();
     in_time("its addresses", ask_addresses(sources, &mut known)).await;
     known
 }
 
-/// The instance, if it is known when the agent starts.
+/// Returns the configured instance, or queries IMDS within the startup timeout.
 pub(crate) async fn instance_at_start(source: Option<&Fact<InstanceName>>) -> Option<InstanceName> {
     match source? {
         Fact::Given(name) => Some(name.clone()),
@@ -58,28 +58,28 @@ pub(crate) async fn instance_at_start(source: Option<&Fact<InstanceName>>) -> Op
     }
 }
 
-async fn in_time<T>(what: &str, asked: impl Future<Output = Result<T, String>>) -> Option<T> {
-    let error = match timeout(PATIENCE, asked).await {
-        Ok(Ok(known)) => return Some(known),
+async fn in_time<T>(subject: &str, query: impl Future<Output = Result<T, String>>) -> Option<T> {
+    let error = match timeout(PATIENCE, query).await {
+        Ok(Ok(value)) => return Some(value),
         Ok(Err(error)) => error,
         Err(_) => "the instance metadata service timed out".to_owned(),
     };
-    tracing::error!(error, "this node has not determined {what} yet");
+    tracing::error!(error, "this node has not determined {subject} yet");
     None
 }
 
-/// Puts the addresses that EC2 has to be asked for to `known`, and takes away those that the machine does not have. Where the
-/// service does not answer, what is known stays.
+/// Updates `known` from IMDS and removes addresses that the instance no longer has. A failed query keeps the previous
+/// value.
 async fn ask_addresses(
     sources: &BTreeMap<NodeAddress, Fact<IpAddr>>,
     known: &mut BTreeMap<NodeAddress, IpAddr>,
 ) -> Result<(), String> {
     let metadata = Metadata::new();
-    let mut failed = None;
-    let asked = sources
+    let mut last_error = None;
+    let from_metadata = sources
         .iter()
         .filter(|(_, source)| **source == Fact::Metadata);
-    for (kind, _) in asked {
+    for (kind, _) in from_metadata {
         let category = match kind {
             NodeAddress::Public => MetadataAddress::Public,
             NodeAddress::Private => MetadataAddress::Private,
@@ -89,15 +89,15 @@ async fn ask_addresses(
         match metadata.address(category).await {
             Ok(Some(address)) => drop(known.insert(*kind, address)),
             Ok(None) => drop(known.remove(kind)),
-            Err(error) => failed = Some(error.to_string()),
+            Err(error) => last_error = Some(error.to_string()),
         }
     }
-    failed.map_or(Ok(()), Err)
+    last_error.map_or(Ok(()), Err)
 }
 
 async fn ask_instance() -> Result<InstanceName, String> {
-    let asked = Metadata::new().instance().await;
-    let (region, id) = asked.map_err(|error| error.to_string())?;
+    let response = Metadata::new().instance().await;
+    let (region, id) = response.map_err(|error| error.to_string())?;
     let name = format!("{region}/{id}").parse();
     name.map_err(|error: TextError| error.to_string())
 }
@@ -111,13 +111,13 @@ impl Reconcile for AddressesLoop {
             return Outcome::Inert("all addresses are set in agent.toml");
         }
         let mut known = self.known.clone();
-        let asked = ask_addresses(&self.sources, &mut known).await;
+        let result = ask_addresses(&self.sources, &mut known).await;
         if known != self.known {
             tracing::info!(?known, "node addresses changed");
             self.known.clone_from(&known);
             self.cluster.report(|report| report.addresses = known);
         }
-        asked.map_or_else(Outcome::Failed, |()| Outcome::Done)
+        result.map_or_else(Outcome::Failed, |()| Outcome::Done)
     }
 }
 
