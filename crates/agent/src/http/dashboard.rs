@@ -166,11 +166,11 @@ impl Host for Team {
     }
 
     fn advice(&self) -> &'static str {
-        "run `hafleet dashboard login` and open the link that it prints, or show a certificate of the fleet"
+        "run `hafleet dashboard login` and open the link that it prints, or present a client certificate of the fleet"
     }
 
     fn silence(&self) -> &'static str {
-        "This agent does not answer. Other agents know how the fleet is: open the pages of one, or run `hafleet status`."
+        "This agent is not responding. Open the dashboard on another node, or run `hafleet status`."
     }
 }
 
@@ -225,7 +225,7 @@ pub(crate) async fn log_in(
     let invited = logins.invite(caller(&request)?.clone());
     let (url, good) = invited.map_err(|problem| {
         Failure::Busy(format!(
-            "node {} cannot serve its dashboard now ({problem}); run `hafleet dashboard`, which needs nothing there",
+            "node {} cannot serve its dashboard ({problem}); run `hafleet dashboard` to serve it locally",
             fleet.node
         ))
     })?;

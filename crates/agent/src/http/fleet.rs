@@ -30,14 +30,15 @@ pub(super) fn tell(handles: &Sources, page: &mut Exposition) {
     let is_teller = leader.leader.is_empty() || leader.leader == status.node_id;
     let found = status.problems.iter().cloned().map(Problem::from);
     let found: Vec<_> = found.collect();
-    let help = "1 for each thing that is wrong with the fleet, from the leader. `hafleet status` says what to do.";
+    let help = "1 for each warning or critical problem in `hafleet status`. Exported by the leader, or by \
+         every agent that knows no leader.";
     problems(
         page,
         "hafleet_problem",
         help,
         if is_teller { &found } else { &[] },
     );
-    let help = "The same from every agent, as it sees the fleet.";
+    let help = "1 for each warning or critical problem that this agent sees. Exported by every agent.";
     problems(page, "hafleet_problem_seen", help, &found);
     sources(handles, page);
 }
@@ -49,7 +50,7 @@ pub(super) async fn clients(handles: &Sources, page: &mut Exposition) {
         page.family(
             "hafleet_blocked_requests_total",
             Kind::Counter,
-            "Requests that were refused since their clients are blocked; in mode tcp, connections.",
+            "Requests rejected because the client is blocked. Counts connections in TCP mode.",
         )
         .figure(&[], refused.values().sum::<u64>());
     }
@@ -60,19 +61,20 @@ pub(super) async fn clients(handles: &Sources, page: &mut Exposition) {
     page.family(
         "hafleet_client_connections",
         Kind::Gauge,
-        "Connections of clients, those to old processes among them.",
+        "Open client connections, including those of old HAProxy processes.",
     )
     .figure(&[], figures.connections);
     page.family(
         "hafleet_client_requests_total",
         Kind::Counter,
-        "Requests of clients since the agent started; in mode tcp, connections.",
+        "Client requests since the agent started. Counts connections in TCP mode.",
     )
     .figure(&[], figures.requests);
     page.family(
         "hafleet_client_errors_total",
         Kind::Counter,
-        "Those of them that failed: with status 5xx, whoever answered; in mode tcp, without a server.",
+        "Client requests that got a 5xx response from a server or HAProxy. In TCP mode, connections \
+         that reached no server.",
     )
     .figure(&[], figures.errors);
 }
@@ -87,32 +89,32 @@ fn fleet(page: &mut Exposition, status: &v1::FleetStatus, leader: &v1::Leadershi
     page.family(
         "hafleet_is_leader",
         Kind::Gauge,
-        "1 on the node that leads, as it sees itself.",
+        "1 if this node considers itself the leader.",
     )
     .figure(&[], u8::from(leader.leader == status.node_id));
     page.family(
         "hafleet_term",
         Kind::Gauge,
-        "The leader's term, which only grows.",
+        "Current election term. Never decreases.",
     )
     .figure(&[], leader.term);
     page.family(
         "hafleet_has_majority",
         Kind::Gauge,
-        "1 where enough nodes are live for a write.",
+        "1 if a quorum of nodes is live, so that changes are possible.",
     )
     .figure(&[], u8::from(has_majority));
     page.family(
         "hafleet_nodes",
         Kind::Gauge,
-        "Nodes that count for majorities, by state.",
+        "Number of nodes that count toward the quorum, by state (live or dead).",
     )
     .figure(&[("state", "live")], live)
     .figure(&[("state", "dead")], dead);
     page.family(
         "hafleet_conflicts",
         Kind::Gauge,
-        "Specs that lost when two parts of the fleet met.",
+        "Number of specs that were superseded in a conflict after a network partition.",
     )
     .figure(&[], status.conflicts.len());
 }
@@ -129,7 +131,7 @@ fn node(page: &mut Exposition, own: &v1::NodeStatus, status: &v1::FleetStatus) {
     page.family(
         "hafleet_info",
         Kind::Gauge,
-        "Versions of the agent and of its HAProxy.",
+        "Always 1. The labels give the agent version, the HAProxy version and the zone.",
     )
     .figure(&info, 1);
     let revisions = [
@@ -139,37 +141,37 @@ fn node(page: &mut Exposition, own: &v1::NodeStatus, status: &v1::FleetStatus) {
     page.family(
         "hafleet_spec_info",
         Kind::Gauge,
-        "The newest spec and the one that HAProxy runs.",
+        "Always 1. The labels give the revisions of the latest spec and of the spec that HAProxy runs.",
     )
     .figure(&revisions, 1);
     page.family(
         "hafleet_spec_is_current",
         Kind::Gauge,
-        "1 where HAProxy runs the newest spec.",
+        "1 if HAProxy runs the latest spec.",
     )
     .figure(&[], u8::from(newest.revision == apply.running_revision));
     if let Some(written) = &newest.written_at {
         page.family(
             "hafleet_spec_written_timestamp_seconds",
             Kind::Gauge,
-            "When the newest spec was written.",
+            "Unix time at which the latest spec was written.",
         )
         .figure(&[], written.seconds);
     }
     if !own.witness {
-        page.family("hafleet_haproxy_up", Kind::Gauge, "1 while HAProxy serves.")
+        page.family("hafleet_haproxy_up", Kind::Gauge, "1 if HAProxy is serving.")
             .figure(&[], u8::from(haproxy.health() == Health::Up));
         page.family(
             "hafleet_haproxy_old_processes",
             Kind::Gauge,
-            "Processes that finish connections from before a reload.",
+            "Number of old HAProxy processes that still serve connections from before a reload.",
         )
         .figure(&[], haproxy.old_processes);
     }
     page.family(
         "hafleet_address_held",
         Kind::Gauge,
-        "1 where the node has an address that moves between load balancers.",
+        "1 if this node holds the floating IP (VIP or Elastic IP).",
     );
     for address in &status.addresses {
         let mut holders = address.holders.iter();
@@ -179,14 +181,14 @@ fn node(page: &mut Exposition, own: &v1::NodeStatus, status: &v1::FleetStatus) {
     page.family(
         "hafleet_drained",
         Kind::Gauge,
-        "1 while an operator has drained the node.",
+        "1 if this node is drained.",
     )
     .figure(&[], u8::from(own.drained.is_some()));
     let ahead = own.clock_ahead.as_ref().map_or(0, |ahead| ahead.seconds);
     page.family(
         "hafleet_clock_ahead_seconds",
         Kind::Gauge,
-        "How far the clock is ahead of most others; 0 within 5 s.",
+        "Offset of this node's clock from most other nodes; negative if behind. 0 if within 5 s.",
     )
     .figure(&[], ahead);
 }
@@ -196,13 +198,13 @@ fn rollouts(handles: &Sources, page: &mut Exposition, status: &v1::FleetStatus) 
     page.family(
         "hafleet_rollout_nodes",
         Kind::Gauge,
-        "Nodes that run another spec than the fleet's, to see how it does.",
+        "Number of nodes that run a canary spec.",
     )
     .figure(&[], tries.count());
     page.family(
         "hafleet_rollouts_total",
         Kind::Counter,
-        "Specs that some nodes ran before the others while this agent led, by what became of them.",
+        "Rollouts that ended while this agent was the leader, by outcome.",
     );
     for (outcome, count) in handles.outcomes.counted() {
         page.figure(&[("outcome", outcome)], count);
@@ -214,7 +216,7 @@ fn applies(handles: &Sources, page: &mut Exposition) {
     page.family(
         "hafleet_applies_total",
         Kind::Counter,
-        "Changes of HAProxy since the agent started, by what they took.",
+        "Changes applied to HAProxy since the agent started, by type of change and outcome.",
     );
     for (change, counted) in &tally {
         page.figure(&[("change", change), ("outcome", "done")], counted.done)
@@ -223,7 +225,7 @@ fn applies(handles: &Sources, page: &mut Exposition) {
     page.family(
         "hafleet_apply_seconds_total",
         Kind::Counter,
-        "Time that they took.",
+        "Time spent applying changes to HAProxy, by type of change.",
     );
     for (change, counted) in &tally {
         page.figure(&[("change", change)], counted.took.as_secs_f64());
@@ -231,7 +233,7 @@ fn applies(handles: &Sources, page: &mut Exposition) {
     page.family(
         "hafleet_apply_step_seconds_total",
         Kind::Counter,
-        "Time that each step of them took.",
+        "Time spent applying changes to HAProxy, by step.",
     );
     for (step, took) in handles.local.metrics.steps() {
         page.figure(&[("step", step)], took.as_secs_f64());
@@ -239,7 +241,7 @@ fn applies(handles: &Sources, page: &mut Exposition) {
     page.family(
         "hafleet_drift_corrected_total",
         Kind::Counter,
-        "Changes over HAProxy's socket that the agent has put back.",
+        "Changes made directly through HAProxy's Runtime API that the agent reverted.",
     )
     .figure(&[], handles.local.metrics.drift());
 }
@@ -249,7 +251,7 @@ fn agent(handles: &Sources, page: &mut Exposition) {
     page.family(
         "hafleet_rounds_total",
         Kind::Counter,
-        "Rounds of the agent's tasks, by outcome. A task that fails all the time is in trouble.",
+        "Iterations of the agent's control loops, by task and outcome. Continuous failures indicate a problem.",
     );
     for (task, rounds) in reconcile::rounds() {
         page.figure(&[("task", task), ("outcome", "done")], rounds.done)
@@ -259,7 +261,8 @@ fn agent(handles: &Sources, page: &mut Exposition) {
     page.family(
         "hafleet_connections_total",
         Kind::Counter,
-        "Connections to the agent's port, by what became of them.",
+        "Connections to the agent port, by outcome: accepted, refused (failed handshake) or turned \
+         away (over a connection limit).",
     )
     .figure(&[("outcome", "accepted")], handshakes.accepted())
     .figure(&[("outcome", "refused")], handshakes.refused())
@@ -267,19 +270,19 @@ fn agent(handles: &Sources, page: &mut Exposition) {
     page.family(
         "hafleet_calls_denied_total",
         Kind::Counter,
-        "Calls whose caller may not make them.",
+        "API calls denied because the caller lacks permission.",
     )
     .figure(&[], handles.audit.denied());
     page.family(
         "hafleet_gossip_received_bytes_total",
         Kind::Counter,
-        "Bytes of gossip from other nodes.",
+        "Gossip bytes received from other nodes.",
     )
     .figure(&[], handles.fleet.cluster.gossip_received_bytes());
     page.family(
         "hafleet_gossip_frames_refused_total",
         Kind::Counter,
-        "Gossip that was refused: broken, too old, or of another fleet.",
+        "Gossip frames rejected as malformed, too old or from another fleet.",
     )
     .figure(&[], handles.fleet.cluster.refused_frames());
 }
@@ -288,7 +291,8 @@ fn certificates(handles: &Sources, page: &mut Exposition, own: Option<&v1::NodeS
     page.family(
         "hafleet_certificate_expiry_timestamp_seconds",
         Kind::Gauge,
-        "When certificates end: the agent's, the fleet's, and all that HAProxy shows to clients.",
+        "Unix time at which a certificate expires. Covers the node certificate (use=agent), and TLS \
+         certificates that the fleet stores or HAProxy serves (use=traffic).",
     );
     let agents = own.and_then(|own| own.certificate.as_ref()?.not_after);
     if let Some(end) = agents {
@@ -313,7 +317,7 @@ fn certificates(handles: &Sources, page: &mut Exposition, own: Option<&v1::NodeS
     page.family(
         "hafleet_certificate_ending_timestamp_seconds",
         Kind::Gauge,
-        "From when on the end of those that clients see is near.",
+        "Unix time from which a served TLS certificate is reported as expiring soon.",
     );
     let near = served.iter();
     let near: BTreeMap<_, _> = near
@@ -360,23 +364,23 @@ fn sources(handles: &Sources, page: &mut Exposition) {
         };
         all(
             "hafleet_source_up",
-            "1 while a source of servers answers.",
+            "1 if the last query of the discovery source succeeded.",
             &|source| i64::from(source.error.is_empty()),
         );
         all(
             "hafleet_source_servers",
-            "Servers and services in its last answer.",
+            "Number of servers and services in the discovery source's last response.",
             &|source| i64::from(source.found),
         );
         all(
             "hafleet_source_answered_timestamp_seconds",
-            "When it answered last.",
+            "Unix time of the discovery source's last response, or 0 if it has not responded.",
             &|source| source.answered_at.as_ref().map_or(0, |at| at.seconds),
         );
         page.family(
             "hafleet_servers_held_back",
             Kind::Gauge,
-            "Servers whose removal waits for approval or further answers.",
+            "Number of servers whose removal awaits approval or confirmation by further polls.",
         );
         for backend in &status.backends {
             let held = backend.held.as_ref().map_or(0, |held| held.going.len());
@@ -387,7 +391,7 @@ fn sources(handles: &Sources, page: &mut Exposition) {
         page.family(
             "hafleet_dns_name_published",
             Kind::Gauge,
-            "1 where a name in DNS is as the spec wants it.",
+            "1 if the DNS records of the name match the spec.",
         );
         for name in &status.names {
             let labels = [("name", name.name.as_str()), ("zone", &name.zone)];

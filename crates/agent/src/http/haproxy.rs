@@ -41,7 +41,7 @@ pub(super) async fn tell(inspector: &Inspector, wanted: &Wanted, page: &mut Expo
         Ok(Some(words)) => words,
         Ok(None) => return,
         Err(error) => {
-            tracing::debug!(%error, "HAProxy does not tell its figures");
+            tracing::debug!(%error, "failed to read HAProxy statistics");
             return;
         }
     };
@@ -51,7 +51,7 @@ pub(super) async fn tell(inspector: &Inspector, wanted: &Wanted, page: &mut Expo
     if wanted.has(Scope::StickTables) {
         match inspector.stick_tables().await {
             Ok(heads) => stick_tables(page, &heads),
-            Err(error) => tracing::debug!(%error, "HAProxy does not tell its stick tables"),
+            Err(error) => tracing::debug!(%error, "failed to read HAProxy stick tables"),
         }
     }
     if let Ok(statistics) = Statistics::parse(&words.stat) {
@@ -67,13 +67,13 @@ fn has_aggregates(wanted: &Wanted) -> bool {
 fn process(page: &mut Exposition, info: &ProcessInfo) {
     for (name, figure, kind) in PROCESS {
         if let Some(value) = info.number(name) {
-            page.family(figure, *kind, &format!("{name} of `show info`."))
+            page.family(figure, *kind, &format!("The {name} field of HAProxy's `show info`."))
                 .figure(&[], value);
         }
     }
     // What it calls its machine is left out: all figures have the name of the node.
     if let Some((_, version)) = info.fields().find(|(field, _)| *field == "Build info") {
-        page.family("haproxy_process_build_info", Gauge, "1, with its version.")
+        page.family("haproxy_process_build_info", Gauge, "Always 1. The label gives the HAProxy version.")
             .figure(&[("version", version)], 1);
     }
 }
@@ -84,12 +84,12 @@ fn stick_tables(page: &mut Exposition, heads: &str) {
         (
             "haproxy_sticktable_size",
             "size",
-            "How many entries the stick table can have.",
+            "Maximum number of entries in the stick table.",
         ),
         (
             "haproxy_sticktable_used",
             "used",
-            "How many entries it has.",
+            "Current number of entries in the stick table.",
         ),
     ];
     let heads: Vec<Vec<_>> = heads
@@ -153,7 +153,7 @@ fn of_kind(page: &mut Exposition, statistics: &Statistics, index: usize, rows: &
         let (Some(figure), Some(place)) = (column.figures[index], place) else {
             continue;
         };
-        let help = format!("{} of `show stat`.", column.name);
+        let help = format!("The {} column of HAProxy's `show stat`.", column.name);
         page.family(figure, column.kind, &help);
         for (row, labels) in rows {
             match (number(*row, place), column.is_ms) {
@@ -199,7 +199,7 @@ fn extra_counters(
             continue;
         }
         let module = name.split('_').next().unwrap_or_default();
-        let help = format!("{name} of `show stat`.");
+        let help = format!("The {name} column of HAProxy's `show stat`.");
         page.family(&format!("haproxy_{kind}_{name}"), Kind::Unknown, &help);
         for (row, labels) in rows {
             if let Some(value) = number(*row, place) {
@@ -241,7 +241,7 @@ fn state<'s>(row: Row<'s>) -> &'s str {
 /// One figure for each state, 1 for that which it is in.
 fn status(page: &mut Exposition, kind: RowKind, rows: &[Named<'_>]) {
     let (figure, states) = states(kind);
-    page.family(figure, Gauge, "1 for the state that it is in.");
+    page.family(figure, Gauge, "1 for the current state, 0 for the other states.");
     for (row, labels) in rows {
         let is = state(*row);
         for state in states {
@@ -259,7 +259,7 @@ fn result<'s>(row: Row<'s>, place: Option<usize>) -> &'s str {
 
 fn checks(page: &mut Exposition, statistics: &Statistics, servers: &[Named<'_>]) {
     let place = statistics.column("check_status");
-    let help = "1 with the result of its last health check; the others are left out.";
+    let help = "1 for the result of the server's last health check. Other results are omitted.";
     page.family("haproxy_server_check_status", Gauge, help);
     for (row, labels) in servers {
         let result = result(*row, place);
@@ -292,9 +292,9 @@ fn aggregates(page: &mut Exposition, statistics: &Statistics) {
             }
         }
     };
-    let help = "How many servers are in the state.";
+    let help = "Number of servers in the backend, by state.";
     count(AGGREGATES[0], help, &SERVER_STATES, 0);
-    let help = "How many servers had that result of their last health check.";
+    let help = "Number of servers in the backend, by last health check result.";
     count(AGGREGATES[1], help, &CHECK_STATES, 1);
 }
 
@@ -306,7 +306,7 @@ fn responses(page: &mut Exposition, kind: RowKind, statistics: &Statistics, rows
         RowKind::Listener => return,
     };
     let places = RESPONSES.map(|(name, code)| (statistics.column(name), code));
-    let help = "HTTP responses by the class of their status.";
+    let help = "HTTP responses, by status code class.";
     page.family(figure, Counter, help);
     for (row, labels) in rows {
         for (place, code) in &places {

@@ -147,20 +147,20 @@ impl HttpConfig {
         let is_here = visitor.remote.ip().is_loopback() && self.listen.ip().is_loopback();
         let is_page = headers.contains_key(header::ORIGIN) || !is_for_loopback(headers);
         (!is_here || is_page || !self.tokens.is_empty()).then_some(
-            "show a token, in the header Authorization: Bearer TOKEN, or a certificate of the fleet",
+            "authentication required: send the header Authorization: Bearer TOKEN, or a client certificate of the fleet",
         )
     }
 
     /// The same of a token that is shown. Which file has a fault, and which fault, is no stranger's business.
     fn refuses_token(&self, shown: Digest) -> Option<&'static str> {
-        let mut why = "the token is not known here";
+        let mut why = "unknown token";
         for file in &self.tokens {
             match read_token(file) {
                 Ok(known) if known == shown => return None,
                 Ok(_) => {}
                 Err(error) => {
-                    tracing::warn!(error, "a token of [http] is not taken");
-                    why = "the token is not known here, and this agent does not take one of its own: `hafleet status` says why";
+                    tracing::warn!(error, "cannot use a file in http.tokens");
+                    why = "unknown token, and one of this agent's token files is unusable; see `hafleet status`";
                 }
             }
         }
@@ -173,7 +173,7 @@ async fn ready(State(pages): State<Arc<Pages>>) -> Response {
     let handles = &pages.handles;
     let view = handles.fleet.view();
     let Some(own) = view.member(&handles.fleet.node) else {
-        return unready("this node does not know itself yet");
+        return unready("this node is still starting");
     };
     let report = &own.report;
     let is_drained = handles
@@ -188,7 +188,7 @@ async fn ready(State(pages): State<Arc<Pages>>) -> Response {
         DataPlaneHealth::Up if is_drained => unready("this node is drained"),
         DataPlaneHealth::Up if has_configuration => "ready\n".into_response(),
         DataPlaneHealth::Up | DataPlaneHealth::Idle => unready("HAProxy has no spec yet"),
-        DataPlaneHealth::Down => unready("HAProxy does not serve"),
+        DataPlaneHealth::Down => unready("HAProxy is not serving"),
     }
 }
 

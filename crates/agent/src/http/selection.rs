@@ -89,7 +89,7 @@ fn scope(value: &str) -> Result<Scope, String> {
     let names = || SCOPES.map(|(name, _)| name).join(", ");
     found
         .map(|(_, scope)| *scope)
-        .ok_or_else(|| format!("scope={value:?}: there are {}, and * for all", names()))
+        .ok_or_else(|| format!("unknown scope {value:?}; use {}, or * for all", names()))
 }
 
 #[cfg(test)]

@@ -63,7 +63,7 @@ impl StatsdLoop {
         let mut failed = Vec::new();
         for receiver in &self.config.receivers {
             let sent = timeout(DEADLINE, send(receiver, datagrams)).await;
-            let sent = sent.unwrap_or_else(|_| Err("it takes too long".to_owned()));
+            let sent = sent.unwrap_or_else(|_| Err("timed out".to_owned()));
             if let Err(error) = sent {
                 failed.push(format!("{receiver}: {error}"));
             }
@@ -78,7 +78,7 @@ impl StatsdLoop {
 async fn send(receiver: &str, datagrams: &[String]) -> Result<(), String> {
     let words = |error: std::io::Error| error.to_string();
     let address = lookup_host(receiver).await.map_err(words)?.next();
-    let address = address.ok_or("the name has no address")?;
+    let address = address.ok_or("the host name resolves to no address")?;
     let any: SocketAddr = match address {
         SocketAddr::V4(_) => ([0, 0, 0, 0], 0).into(),
         SocketAddr::V6(_) => ([0_u16; 8], 0).into(),
@@ -96,7 +96,7 @@ impl Reconcile for StatsdLoop {
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
         let Some(datagrams) = self.read().await else {
-            return Outcome::Inert("HAProxy tells no figures");
+            return Outcome::Inert("HAProxy statistics are unavailable");
         };
         let sent = self.send(&datagrams).await;
         let error = sent.as_ref().err().cloned();
