@@ -1,4 +1,5 @@
-//! The dashboard that this agent serves to a team: each page in the name of whoever opened it, by their certificate or by a link.
+//! Hosts the shared dashboard. Users sign in with a client certificate or a one-time link, and pages call the API with
+//! their identity.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -27,18 +28,17 @@ use crate::config::HttpConfig;
 use crate::ports::Port;
 use crate::request_limits::Guarded;
 
-/// How long a link can be opened.
 const GOOD: Duration = Duration::from_secs(300);
-/// How many links may wait to be opened, and how many people are remembered who have no page open.
+/// The limit on pending links, and the session count at which idle sessions are evicted.
 const MOST: usize = 1_000;
 
-/// This agent's services, with the rules for whoever calls them.
+/// The agent's gRPC services, including authorization and request limits.
 pub(crate) type Services = Guarded<Gated<Relayed<Routes>>>;
 
-/// Links that let somebody in, once.
+/// The pending one-time login links.
 #[derive(Clone)]
 pub(crate) struct Logins {
-    /// The pages' address.
+    /// The dashboard's base URL.
     base: String,
     port: Port,
     waiting: Arc<Mutex<Vec<Login>>>,
@@ -51,36 +51,37 @@ struct Login {
 }
 
 impl Logins {
-    /// For the pages of a node with this address; none where it serves none.
+    /// Returns `None` if the dashboard is disabled. Links use `address` if the listener binds a wildcard address.
     pub(crate) fn new(listening: Option<&(HttpConfig, Port)>, address: IpAddr) -> Option<Self> {
         let (config, port) = listening.filter(|(config, _)| config.dashboard)?;
         let host = match config.listen.ip() {
-            every if every.is_unspecified() => address,
-            one => one,
+            ip if ip.is_unspecified() => address,
+            ip => ip,
         };
         let scheme = if config.tls { "https" } else { "http" };
-        let place = SocketAddr::new(host, config.listen.port());
+        let socket_address = SocketAddr::new(host, config.listen.port());
         Some(Self {
-            base: format!("{scheme}://{place}"),
+            base: format!("{scheme}://{socket_address}"),
             port: port.clone(),
             waiting: Arc::default(),
         })
     }
 
-    /// A link for `caller`, and how long it is good.
+    /// Creates a login link for `caller` and returns it with its lifetime.
     ///
     /// # Errors
-    /// Why the pages' port cannot be had. Another program there would learn the link, and could use it later.
+    /// Fails if the dashboard's port is not bound. Another process on that port could capture the link and use it
+    /// later.
     pub(crate) fn invite(&self, caller: Caller) -> Result<(String, Duration), String> {
         if let Some(problem) = self.port.problem() {
             return Err(problem);
         }
         let (secret, digest) = new_secret();
-        let mut waiting = self.waiting();
-        if waiting.len() >= MOST {
-            waiting.remove(0);
+        let mut pending = self.waiting();
+        if pending.len() >= MOST {
+            pending.remove(0);
         }
-        waiting.push(Login {
+        pending.push(Login {
             secret: digest,
             caller,
             until: Instant::now() + GOOD,
@@ -89,80 +90,80 @@ impl Logins {
     }
 
     fn take(&self, secret: Digest) -> Option<Caller> {
-        let mut waiting = self.waiting();
-        let at = waiting.iter().position(|login| login.secret == secret)?;
-        Some(waiting.remove(at).caller)
+        let mut pending = self.waiting();
+        let index = pending.iter().position(|login| login.secret == secret)?;
+        Some(pending.remove(index).caller)
     }
 
     fn waiting(&self) -> MutexGuard<'_, Vec<Login>> {
-        let mut waiting = self.waiting.lock();
+        let mut pending = self.waiting.lock();
         let now = Instant::now();
-        waiting.retain(|login| login.until > now);
-        waiting
+        pending.retain(|login| login.until > now);
+        pending
     }
 }
 
-/// The pages, for whom `logins` let in and who show a certificate.
+/// Returns the dashboard's routes.
 pub(super) fn router(
     config: &HttpConfig,
     logins: Logins,
     credentials: Arc<Credentials>,
     services: Services,
 ) -> Router {
-    let team = Team {
+    let host = Team {
         logins,
         credentials,
         services,
         cache: Arc::default(),
         people: Mutex::default(),
     };
-    let door = Door::new(Arc::new(team), config.tls);
-    hafleet_dashboard::router(Arc::new(door))
+    let authenticator = Door::new(Arc::new(host), config.tls);
+    hafleet_dashboard::router(Arc::new(authenticator))
 }
 
-/// Everybody who has pages here.
+/// The sessions of all dashboard users.
 struct Team {
     logins: Logins,
     credentials: Arc<Credentials>,
     services: Services,
     cache: Arc<Cache>,
-    /// By their certificates, and from where they come.
+    /// Sessions by certificate digest and client address.
     people: Mutex<HashMap<(Digest, IpAddr), Arc<Session>>>,
 }
 
 impl Team {
     fn session(&self, caller: &Caller) -> Option<Arc<Session>> {
-        let person = Person::of(&caller.identity)?;
+        let user = Person::of(&caller.identity)?;
         let certificate = Digest::of(&caller.certificate);
-        let mut people = self.people.lock();
-        if people.len() >= MOST {
-            people.retain(|_, session| Arc::strong_count(session) > 1);
+        let mut sessions = self.people.lock();
+        if sessions.len() >= MOST {
+            sessions.retain(|_, session| Arc::strong_count(session) > 1);
         }
-        let session = people.entry((certificate, caller.remote.ip()));
+        let session = sessions.entry((certificate, caller.remote.ip()));
         let session = session.or_insert_with(|| {
-            let way = InName {
+            let connector = InName {
                 caller: caller.clone(),
                 good_at: Mutex::default(),
                 credentials: Arc::clone(&self.credentials),
                 services: self.services.clone(),
             };
-            Session::new(person, Arc::new(way), Arc::clone(&self.cache))
+            Session::new(user, Arc::new(connector), Arc::clone(&self.cache))
         });
         Some(Arc::clone(session))
     }
 }
 
 impl Host for Team {
-    fn enter(&self, secret: Digest, visitor: &Visitor) -> Option<Arc<Session>> {
+    fn enter(&self, secret: Digest, client: &Visitor) -> Option<Arc<Session>> {
         let caller = self.logins.take(secret)?;
         self.session(&Caller {
-            remote: visitor.remote,
+            remote: client.remote,
             ..caller
         })
     }
 
-    fn know(&self, visitor: &Visitor) -> Option<Arc<Session>> {
-        self.session(visitor.caller.as_ref()?)
+    fn know(&self, client: &Visitor) -> Option<Arc<Session>> {
+        self.session(client.caller.as_ref()?)
     }
 
     fn advice(&self) -> &'static str {
@@ -174,13 +175,13 @@ impl Host for Team {
     }
 }
 
-/// For how long a certificate that was good is not looked at again: a page asks several things at once.
+/// How long a successful certificate check is cached, because a page makes several calls concurrently.
 const CHECKED_FOR: Duration = Duration::from_secs(1);
 
-/// The services of this agent, asked in somebody's name.
+/// Connects to the agent's services in-process, with a user's identity.
 struct InName {
     caller: Caller,
-    /// When their certificate was last found good.
+    /// The time of the last successful certificate check.
     good_at: Mutex<Option<Instant>>,
     credentials: Arc<Credentials>,
     services: Services,
@@ -203,27 +204,27 @@ impl Connect for InName {
     }
 
     fn ended(&self) -> Option<String> {
-        let mut good_at = self.good_at.lock();
-        if good_at.is_some_and(|at| at.elapsed() < CHECKED_FOR) {
+        let mut verified_at = self.good_at.lock();
+        if verified_at.is_some_and(|at| at.elapsed() < CHECKED_FOR) {
             return None;
         }
         let identity = self.credentials.vouch_for_person(&self.caller.certificate);
-        *good_at = identity.is_ok().then(Instant::now);
-        let refusal = identity.err()?;
-        Some(format!("your certificate: {refusal}; {}", refusal.remedy()))
+        *verified_at = identity.is_ok().then(Instant::now);
+        let rejection = identity.err()?;
+        Some(format!("your certificate: {rejection}; {}", rejection.remedy()))
     }
 }
 
-/// Makes a link that opens this node's dashboard.
+/// Handles `CreateLogin`: returns a one-time link to this node's dashboard.
 pub(crate) async fn log_in(
     fleet: &Fleet,
     logins: &Option<Logins>,
     request: Request<v1::CreateLoginRequest>,
 ) -> Answer<v1::CreateLoginResponse> {
-    let nobody = || Failure::NoDashboard(fleet.node.clone());
-    let logins = logins.as_ref().ok_or_else(nobody)?;
-    let invited = logins.invite(caller(&request)?.clone());
-    let (url, good) = invited.map_err(|problem| {
+    let disabled = || Failure::NoDashboard(fleet.node.clone());
+    let logins = logins.as_ref().ok_or_else(disabled)?;
+    let result = logins.invite(caller(&request)?.clone());
+    let (url, ttl) = result.map_err(|problem| {
         Failure::Busy(format!(
             "node {} cannot serve its dashboard ({problem}); run `hafleet dashboard` to serve it locally",
             fleet.node
@@ -231,7 +232,7 @@ pub(crate) async fn log_in(
     })?;
     Ok(Response::new(v1::CreateLoginResponse {
         url,
-        expires_at: Some(timestamp((Timestamp::now() + good).as_millisecond())),
+        expires_at: Some(timestamp((Timestamp::now() + ttl).as_millisecond())),
     }))
 }
 
@@ -258,7 +259,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_link_lets_one_in_once_and_for_a_while() {
+    async fn login_link_is_single_use_and_expires() {
         let config = HttpConfig {
             listen: "0.0.0.0:7443".parse().unwrap(),
             tls: true,
@@ -272,11 +273,11 @@ mod tests {
             let secret = url.strip_prefix("https://192.0.2.1:7443/enter/").unwrap();
             Digest::of(secret.as_bytes())
         };
-        let (first, good) = logins.invite(ada()).unwrap();
+        let (first, ttl) = logins.invite(ada()).unwrap();
         assert_eq!(logins.take(secret(&first)), Some(ada()));
         assert_eq!(logins.take(secret(&first)), None);
         let (late, _) = logins.invite(ada()).unwrap();
-        tokio::time::advance(good).await;
+        tokio::time::advance(ttl).await;
         assert_eq!(logins.take(secret(&late)), None);
     }
 }

@@ -1,12 +1,11 @@
-//! Prometheus's text formats: the classic one (0.0.4), and OpenMetrics 1.0. They differ in the names of counters' families and
-//! in the last line.
+//! Encodes metrics in the Prometheus text format 0.0.4 or OpenMetrics 1.0. The formats differ in the family names of
+//! counters and in the final `# EOF` line.
 
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
 
 use http::{HeaderMap, header};
 
-/// Which of the two.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Format {
     Text,
@@ -14,7 +13,7 @@ pub(crate) enum Format {
 }
 
 impl Format {
-    /// OpenMetrics, where the caller takes it.
+    /// Selects OpenMetrics if the `Accept` header lists it.
     pub(crate) fn accepted(headers: &HeaderMap) -> Self {
         let accepted = headers.get_all(header::ACCEPT).iter();
         let mut accepted = accepted.filter_map(|value| value.to_str().ok());
@@ -32,76 +31,74 @@ impl Format {
     }
 }
 
-/// What a family of figures does over time.
+/// The type of a metric family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// It only grows, until a restart. Its name ends in `_total`.
+    /// A value that only increases until a restart. Its name ends in `_total`.
     Counter,
-    /// It goes up and down.
     Gauge,
-    /// Nobody says which of both.
+    /// A value that may be a counter or a gauge.
     Unknown,
 }
 
-/// Which families are told.
+/// A filter on metric family names.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Selection {
-    /// By name, whether it is.
+    /// Whether each explicitly named family is included.
     named: BTreeMap<String, bool>,
-    /// Whether only those are that were named for it.
+    /// Whether families without a rule are excluded.
     is_list: bool,
 }
 
 impl Selection {
-    /// Adds `name`, or leaves it out with a minus before it. Once one is added, only such are told.
+    /// Includes `name`, or excludes it if it starts with `-`. Any inclusion turns the filter into an allow list.
     pub(crate) fn read(&mut self, name: &str) {
-        let (name, is_told) = match name.strip_prefix('-') {
+        let (name, is_included) = match name.strip_prefix('-') {
             Some(name) => (name, false),
             None => (name, true),
         };
         if !name.is_empty() {
-            self.is_list |= is_told;
-            self.named.insert(name.to_owned(), is_told);
+            self.is_list |= is_included;
+            self.named.insert(name.to_owned(), is_included);
         }
     }
 
-    /// Whether the family `name` is told.
     pub(crate) fn has(&self, name: &str) -> bool {
         self.named.get(name).copied().unwrap_or(!self.is_list)
     }
 }
 
-/// The length of a part of a page, in bytes. With thousands of servers a page has megabytes, which would stay with the process if
-/// they were asked for in one piece.
+/// The size of a response chunk in bytes. Thousands of servers produce megabytes, and the allocator would retain a
+/// single buffer of that size.
 const PART: usize = 64 * 1024;
 
-/// A page of figures that is being written. Figures of one family have to be written one after the other.
+/// A metrics response under construction. The samples of a family must be written consecutively.
 pub(crate) struct Exposition {
     format: Format,
-    /// What all figures have, as it is written.
+    /// The encoded labels that all samples share.
     labels: String,
     parts: Vec<String>,
     text: String,
     family: String,
     selection: Selection,
-    /// Whether the family that was begun last is told.
+    /// Whether the current family passes the filter.
     is_told: bool,
 }
 
-/// Labels as they are written, for who has many figures with the same ones.
+/// Pre-encoded labels, for reuse across many samples.
 #[derive(Debug, Clone)]
 pub(crate) struct Labels(String);
 
 impl Exposition {
-    /// An empty page, of which all figures have `labels`.
+    /// Creates an empty response whose samples all have `labels`.
     pub(crate) fn new(format: Format, labels: &[(&str, String)]) -> Self {
-        let mut written = String::new();
+        let mut encoded = String::new();
         for (name, value) in labels {
-            label(&mut written, name, value);
+            label(&mut encoded, name, value);
         }
         Self {
             format,
-            labels: written,
+            labels: encoded,
             parts: Vec::new(),
             text: String::with_capacity(PART),
             family: String::new(),
@@ -110,18 +107,17 @@ impl Exposition {
         }
     }
 
-    /// Of the families that begin from now on, leaves out those that `selection` has not.
+    /// Sets the filter for subsequent families.
     pub(crate) fn select(&mut self, selection: Selection) {
         self.selection = selection;
     }
 
-    /// Begins a family.
     pub(crate) fn family(&mut self, name: &str, kind: Kind, help: &str) -> &mut Self {
         self.is_told = self.selection.has(name);
         if !self.is_told {
             return self;
         }
-        let told = match (self.format, kind) {
+        let family_name = match (self.format, kind) {
             (Format::OpenMetrics, Kind::Counter) => name.strip_suffix("_total").unwrap_or(name),
             _ => name,
         };
@@ -131,45 +127,45 @@ impl Exposition {
             Kind::Unknown if self.format == Format::OpenMetrics => "unknown",
             Kind::Unknown => "untyped",
         };
-        // Writing to memory does not fail.
-        let _ = writeln!(self.text, "# HELP {told} {help}\n# TYPE {told} {kind}");
+        // Writing to a `String` cannot fail.
+        let _ = writeln!(self.text, "# HELP {family_name} {help}\n# TYPE {family_name} {kind}");
         name.clone_into(&mut self.family);
         self
     }
 
-    /// The labels that all figures have, and these.
+    /// Encodes the shared labels followed by `labels`.
     pub(crate) fn labels(&self, labels: &[(&str, &str)]) -> Labels {
-        let mut written = self.labels.clone();
+        let mut encoded = self.labels.clone();
         for (name, value) in labels {
-            label(&mut written, name, value);
+            label(&mut encoded, name, value);
         }
-        Labels(written)
+        Labels(encoded)
     }
 
-    /// A figure of the family that was begun last.
+    /// Writes a sample of the current family.
     pub(crate) fn figure(&mut self, labels: &[(&str, &str)], value: impl Display) -> &mut Self {
         let labels = self.labels(labels);
         self.figure_with(&labels, &[], &value.to_string())
     }
 
-    /// The same with `more` labels behind others, and a number as it is written.
+    /// Writes a sample with pre-encoded `labels`, `extra` labels and a formatted value.
     pub(crate) fn figure_with(
         &mut self,
         labels: &Labels,
-        more: &[(&str, &str)],
+        extra: &[(&str, &str)],
         number: &str,
     ) -> &mut Self {
         if !self.is_told {
             return self;
         }
         if self.text.len() > PART - PART / 16 {
-            let part = std::mem::replace(&mut self.text, String::with_capacity(PART));
-            self.parts.push(part);
+            let chunk = std::mem::replace(&mut self.text, String::with_capacity(PART));
+            self.parts.push(chunk);
         }
         self.text.push_str(&self.family);
         self.text.push('{');
         self.text.push_str(&labels.0);
-        for (name, value) in more {
+        for (name, value) in extra {
             label(&mut self.text, name, value);
         }
         self.text.push_str("} ");
@@ -178,7 +174,7 @@ impl Exposition {
         self
     }
 
-    /// The page, in parts.
+    /// Returns the response body in chunks.
     pub(crate) fn finish(mut self) -> Vec<String> {
         if self.format == Format::OpenMetrics {
             self.text.push_str("# EOF\n");
@@ -188,7 +184,7 @@ impl Exposition {
     }
 }
 
-/// Writes `name="value"` behind the labels that `text` ends with, with what a value may not have as it is escaped.
+/// Appends `name="value"` to the labels at the end of `text`, escaping the value.
 fn label(text: &mut String, name: &str, value: &str) {
     if text.ends_with('"') {
         text.push(',');
@@ -224,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn counters_are_named_as_each_format_has_them() {
+    fn counter_family_name_depends_on_format() {
         let text = page(Format::Text);
         let expected = "# HELP hafleet_applies_total Changes.\n# TYPE hafleet_applies_total counter\n\
             hafleet_applies_total{node=\"lb1\",change=\"a \\\"b\\\"\\\\\\n\"} 3\n\

@@ -1,4 +1,4 @@
-//! What the agent knows of itself and its fleet, as figures.
+//! Exports the `hafleet_*` metrics of the agent and the fleet.
 
 use std::collections::BTreeMap;
 
@@ -12,106 +12,107 @@ use hafleet_state::reconcile;
 use super::Sources;
 use super::exposition::{Exposition, Kind};
 
-/// Writes all of it.
-pub(super) fn tell(handles: &Sources, page: &mut Exposition) {
+/// Writes all agent metrics that do not require a query to HAProxy.
+pub(super) fn tell(handles: &Sources, exposition: &mut Exposition) {
     let view = handles.fleet.view();
     let status = handles.status.status(&view);
     let own = status.nodes.iter().find(|node| node.id == status.node_id);
     let leader = status.leadership.clone().unwrap_or_default();
-    fleet(page, &status, &leader);
+    fleet(exposition, &status, &leader);
     if let Some(own) = own {
-        node(page, own, &status);
+        node(exposition, own, &status);
     }
-    applies(handles, page);
-    rollouts(handles, page, &status);
-    agent(handles, page);
-    certificates(handles, page, own);
-    // Of all agents that know a leader only that one tells `hafleet_problem`, so that it is there once.
-    let is_teller = leader.leader.is_empty() || leader.leader == status.node_id;
-    let found = status.problems.iter().cloned().map(Problem::from);
-    let found: Vec<_> = found.collect();
+    applies(handles, exposition);
+    rollouts(handles, exposition, &status);
+    agent(handles, exposition);
+    certificates(handles, exposition, own);
+    // Only the leader exports `hafleet_problem`, to avoid duplicates. An agent that knows no leader exports it too.
+    let is_reporter = leader.leader.is_empty() || leader.leader == status.node_id;
+    let current = status.problems.iter().cloned().map(Problem::from);
+    let current: Vec<_> = current.collect();
     let help = "1 for each warning or critical problem in `hafleet status`. Exported by the leader, or by \
          every agent that knows no leader.";
     problems(
-        page,
+        exposition,
         "hafleet_problem",
         help,
-        if is_teller { &found } else { &[] },
+        if is_reporter { &current } else { &[] },
     );
     let help = "1 for each warning or critical problem that this agent sees. Exported by every agent.";
-    problems(page, "hafleet_problem_seen", help, &found);
-    sources(handles, page);
+    problems(exposition, "hafleet_problem_seen", help, &current);
+    sources(handles, exposition);
 }
 
-/// Writes what clients have of HAProxy, over reloads; nothing where it does not answer, or the node has none.
-pub(super) async fn clients(handles: &Sources, page: &mut Exposition) {
+/// Writes client traffic metrics, which are cumulative across reloads. They are omitted on a witness or if HAProxy is
+/// unresponsive.
+pub(super) async fn clients(handles: &Sources, exposition: &mut Exposition) {
     if let Some(blocker) = &handles.blocklist.blocker {
-        let (refused, _) = blocker.refused().await;
-        page.family(
+        let (rejected, _) = blocker.refused().await;
+        exposition.family(
             "hafleet_blocked_requests_total",
             Kind::Counter,
             "Requests rejected because the client is blocked. Counts connections in TCP mode.",
         )
-        .figure(&[], refused.values().sum::<u64>());
+        .figure(&[], rejected.values().sum::<u64>());
     }
-    let figures = match handles.local.figures().await {
-        Ok(figures) if !handles.local.renderer.is_witness => figures.all,
+    let counters = match handles.local.figures().await {
+        Ok(counters) if !handles.local.renderer.is_witness => counters.all,
         _ => return,
     };
-    page.family(
+    exposition.family(
         "hafleet_client_connections",
         Kind::Gauge,
         "Open client connections, including those of old HAProxy processes.",
     )
-    .figure(&[], figures.connections);
-    page.family(
+    .figure(&[], counters.connections);
+    exposition.family(
         "hafleet_client_requests_total",
         Kind::Counter,
         "Client requests since the agent started. Counts connections in TCP mode.",
     )
-    .figure(&[], figures.requests);
-    page.family(
+    .figure(&[], counters.requests);
+    exposition.family(
         "hafleet_client_errors_total",
         Kind::Counter,
         "Client requests that got a 5xx response from a server or HAProxy. In TCP mode, connections \
          that reached no server.",
     )
-    .figure(&[], figures.errors);
+    .figure(&[], counters.errors);
 }
 
-fn fleet(page: &mut Exposition, status: &v1::FleetStatus, leader: &v1::Leadership) {
+fn fleet(exposition: &mut Exposition, status: &v1::FleetStatus, leader: &v1::Leadership) {
     let counted = || status.nodes.iter().filter(|node| !node.removed);
     let live = counted()
         .filter(|node| node.liveness() == Liveness::Live)
         .count();
     let dead = counted().count() - live;
-    let has_majority = live >= usize::try_from(status.majority).unwrap_or(usize::MAX);
-    page.family(
+    let has_quorum = live >= usize::try_from(status.majority).unwrap_or(usize::MAX);
+    exposition.family(
         "hafleet_is_leader",
         Kind::Gauge,
         "1 if this node considers itself the leader.",
     )
     .figure(&[], u8::from(leader.leader == status.node_id));
-    page.family(
+    exposition.family(
         "hafleet_term",
         Kind::Gauge,
         "Current election term. Never decreases.",
     )
     .figure(&[], leader.term);
-    page.family(
+    exposition.family(
         "hafleet_has_majority",
         Kind::Gauge,
         "1 if a quorum of nodes is live, so that changes are possible.",
     )
-    .figure(&[], u8::from(has_majority));
-    page.family(
+    .figure(&[], u8::from(has_quorum));
+    exposition.family(
         "hafleet_nodes",
         Kind::Gauge,
         "Number of nodes that count toward the quorum, by state (live or dead).",
     )
     .figure(&[("state", "live")], live)
     .figure(&[("state", "dead")], dead);
-    page.family(
+    exposition.family(
         "hafleet_conflicts",
         Kind::Gauge,
         "Number of specs that were superseded in a conflict after a network partition.",
@@ -119,7 +120,7 @@ fn fleet(page: &mut Exposition, status: &v1::FleetStatus, leader: &v1::Leadershi
     .figure(&[], status.conflicts.len());
 }
 
-fn node(page: &mut Exposition, own: &v1::NodeStatus, status: &v1::FleetStatus) {
+fn node(exposition: &mut Exposition, own: &v1::NodeStatus, status: &v1::FleetStatus) {
     let apply = own.apply.clone().unwrap_or_default();
     let haproxy = own.haproxy.clone().unwrap_or_default();
     let newest = status.spec.clone().unwrap_or_default();
@@ -128,7 +129,7 @@ fn node(page: &mut Exposition, own: &v1::NodeStatus, status: &v1::FleetStatus) {
         ("haproxy_version", &haproxy.version),
         ("zone", &own.zone),
     ];
-    page.family(
+    exposition.family(
         "hafleet_info",
         Kind::Gauge,
         "Always 1. The labels give the agent version, the HAProxy version and the zone.",
@@ -138,20 +139,20 @@ fn node(page: &mut Exposition, own: &v1::NodeStatus, status: &v1::FleetStatus) {
         ("newest", newest.revision.as_str()),
         ("running", &apply.running_revision),
     ];
-    page.family(
+    exposition.family(
         "hafleet_spec_info",
         Kind::Gauge,
         "Always 1. The labels give the revisions of the latest spec and of the spec that HAProxy runs.",
     )
     .figure(&revisions, 1);
-    page.family(
+    exposition.family(
         "hafleet_spec_is_current",
         Kind::Gauge,
         "1 if HAProxy runs the latest spec.",
     )
     .figure(&[], u8::from(newest.revision == apply.running_revision));
     if let Some(written) = &newest.written_at {
-        page.family(
+        exposition.family(
             "hafleet_spec_written_timestamp_seconds",
             Kind::Gauge,
             "Unix time at which the latest spec was written.",
@@ -159,33 +160,33 @@ fn node(page: &mut Exposition, own: &v1::NodeStatus, status: &v1::FleetStatus) {
         .figure(&[], written.seconds);
     }
     if !own.witness {
-        page.family("hafleet_haproxy_up", Kind::Gauge, "1 if HAProxy is serving.")
+        exposition.family("hafleet_haproxy_up", Kind::Gauge, "1 if HAProxy is serving.")
             .figure(&[], u8::from(haproxy.health() == Health::Up));
-        page.family(
+        exposition.family(
             "hafleet_haproxy_old_processes",
             Kind::Gauge,
             "Number of old HAProxy processes that still serve connections from before a reload.",
         )
         .figure(&[], haproxy.old_processes);
     }
-    page.family(
+    exposition.family(
         "hafleet_address_held",
         Kind::Gauge,
         "1 if this node holds the floating IP (VIP or Elastic IP).",
     );
     for address in &status.addresses {
         let mut holders = address.holders.iter();
-        let has_it = holders.any(|holder| holder.node_id == own.id);
-        page.figure(&[("address", &address.address)], u8::from(has_it));
+        let is_holder = holders.any(|holder| holder.node_id == own.id);
+        exposition.figure(&[("address", &address.address)], u8::from(is_holder));
     }
-    page.family(
+    exposition.family(
         "hafleet_drained",
         Kind::Gauge,
         "1 if this node is drained.",
     )
     .figure(&[], u8::from(own.drained.is_some()));
     let ahead = own.clock_ahead.as_ref().map_or(0, |ahead| ahead.seconds);
-    page.family(
+    exposition.family(
         "hafleet_clock_ahead_seconds",
         Kind::Gauge,
         "Offset of this node's clock from most other nodes; negative if behind. 0 if within 5 s.",
@@ -193,52 +194,52 @@ fn node(page: &mut Exposition, own: &v1::NodeStatus, status: &v1::FleetStatus) {
     .figure(&[], ahead);
 }
 
-fn rollouts(handles: &Sources, page: &mut Exposition, status: &v1::FleetStatus) {
-    let tries = status.nodes.iter().filter(|node| !node.tries.is_empty());
-    page.family(
+fn rollouts(handles: &Sources, exposition: &mut Exposition, status: &v1::FleetStatus) {
+    let canaries = status.nodes.iter().filter(|node| !node.tries.is_empty());
+    exposition.family(
         "hafleet_rollout_nodes",
         Kind::Gauge,
         "Number of nodes that run a canary spec.",
     )
-    .figure(&[], tries.count());
-    page.family(
+    .figure(&[], canaries.count());
+    exposition.family(
         "hafleet_rollouts_total",
         Kind::Counter,
         "Rollouts that ended while this agent was the leader, by outcome.",
     );
     for (outcome, count) in handles.outcomes.counted() {
-        page.figure(&[("outcome", outcome)], count);
+        exposition.figure(&[("outcome", outcome)], count);
     }
 }
 
-fn applies(handles: &Sources, page: &mut Exposition) {
-    let tally = handles.local.metrics.counted();
-    page.family(
+fn applies(handles: &Sources, exposition: &mut Exposition) {
+    let counts = handles.local.metrics.counted();
+    exposition.family(
         "hafleet_applies_total",
         Kind::Counter,
         "Changes applied to HAProxy since the agent started, by type of change and outcome.",
     );
-    for (change, counted) in &tally {
-        page.figure(&[("change", change), ("outcome", "done")], counted.done)
-            .figure(&[("change", change), ("outcome", "failed")], counted.failed);
+    for (change, count) in &counts {
+        exposition.figure(&[("change", change), ("outcome", "done")], count.done)
+            .figure(&[("change", change), ("outcome", "failed")], count.failed);
     }
-    page.family(
+    exposition.family(
         "hafleet_apply_seconds_total",
         Kind::Counter,
         "Time spent applying changes to HAProxy, by type of change.",
     );
-    for (change, counted) in &tally {
-        page.figure(&[("change", change)], counted.took.as_secs_f64());
+    for (change, count) in &counts {
+        exposition.figure(&[("change", change)], count.took.as_secs_f64());
     }
-    page.family(
+    exposition.family(
         "hafleet_apply_step_seconds_total",
         Kind::Counter,
         "Time spent applying changes to HAProxy, by step.",
     );
-    for (step, took) in handles.local.metrics.steps() {
-        page.figure(&[("step", step)], took.as_secs_f64());
+    for (step, duration) in handles.local.metrics.steps() {
+        exposition.figure(&[("step", step)], duration.as_secs_f64());
     }
-    page.family(
+    exposition.family(
         "hafleet_drift_corrected_total",
         Kind::Counter,
         "Changes made directly through HAProxy's Runtime API that the agent reverted.",
@@ -246,19 +247,19 @@ fn applies(handles: &Sources, page: &mut Exposition) {
     .figure(&[], handles.local.metrics.drift());
 }
 
-/// How the agent itself fares.
-fn agent(handles: &Sources, page: &mut Exposition) {
-    page.family(
+/// Writes the metrics of control loops, connections and gossip.
+fn agent(handles: &Sources, exposition: &mut Exposition) {
+    exposition.family(
         "hafleet_rounds_total",
         Kind::Counter,
         "Iterations of the agent's control loops, by task and outcome. Continuous failures indicate a problem.",
     );
     for (task, rounds) in reconcile::rounds() {
-        page.figure(&[("task", task), ("outcome", "done")], rounds.done)
+        exposition.figure(&[("task", task), ("outcome", "done")], rounds.done)
             .figure(&[("task", task), ("outcome", "failed")], rounds.failed);
     }
     let handshakes = &handles.handshakes;
-    page.family(
+    exposition.family(
         "hafleet_connections_total",
         Kind::Counter,
         "Connections to the agent port, by outcome: accepted, refused (failed handshake) or turned \
@@ -267,19 +268,19 @@ fn agent(handles: &Sources, page: &mut Exposition) {
     .figure(&[("outcome", "accepted")], handshakes.accepted())
     .figure(&[("outcome", "refused")], handshakes.refused())
     .figure(&[("outcome", "turned away")], handshakes.turned_away());
-    page.family(
+    exposition.family(
         "hafleet_calls_denied_total",
         Kind::Counter,
         "API calls denied because the caller lacks permission.",
     )
     .figure(&[], handles.audit.denied());
-    page.family(
+    exposition.family(
         "hafleet_gossip_received_bytes_total",
         Kind::Counter,
         "Gossip bytes received from other nodes.",
     )
     .figure(&[], handles.fleet.cluster.gossip_received_bytes());
-    page.family(
+    exposition.family(
         "hafleet_gossip_frames_refused_total",
         Kind::Counter,
         "Gossip frames rejected as malformed, too old or from another fleet.",
@@ -287,16 +288,16 @@ fn agent(handles: &Sources, page: &mut Exposition) {
     .figure(&[], handles.fleet.cluster.refused_frames());
 }
 
-fn certificates(handles: &Sources, page: &mut Exposition, own: Option<&v1::NodeStatus>) {
-    page.family(
+fn certificates(handles: &Sources, exposition: &mut Exposition, own: Option<&v1::NodeStatus>) {
+    exposition.family(
         "hafleet_certificate_expiry_timestamp_seconds",
         Kind::Gauge,
         "Unix time at which a certificate expires. Covers the node certificate (use=agent), and TLS \
          certificates that the fleet stores or HAProxy serves (use=traffic).",
     );
-    let agents = own.and_then(|own| own.certificate.as_ref()?.not_after);
-    if let Some(end) = agents {
-        page.figure(&[("use", "agent"), ("name", "")], end.seconds);
+    let node_expiry = own.and_then(|own| own.certificate.as_ref()?.not_after);
+    if let Some(expiry) = node_expiry {
+        exposition.figure(&[("use", "agent"), ("name", "")], expiry.seconds);
     }
     let bundles = bundles(&handles.fleet).unwrap_or_default().into_iter();
     let leaves = bundles.filter_map(|(name, bundle)| Some((name.to_string(), bundle.ok()?)));
@@ -304,98 +305,98 @@ fn certificates(handles: &Sources, page: &mut Exposition, own: Option<&v1::NodeS
         .map(|(name, bundle)| (name, bundle.leaf().clone()))
         .collect();
     let served = handles.served.borrow().clone();
-    let shown = served.iter();
-    let mut ends: BTreeMap<_, _> = shown
-        .filter_map(|one| Some((&one.name, one.not_after?)))
+    let served_certificates = served.iter();
+    let mut expiries: BTreeMap<_, _> = served_certificates
+        .filter_map(|certificate| Some((&certificate.name, certificate.not_after?)))
         .collect();
     for (name, leaf) in &leaves {
-        ends.entry(name).or_insert(leaf.not_after);
+        expiries.entry(name).or_insert(leaf.not_after);
     }
-    for (name, end) in ends {
-        page.figure(&[("use", "traffic"), ("name", name)], end.as_second());
+    for (name, expiry) in expiries {
+        exposition.figure(&[("use", "traffic"), ("name", name)], expiry.as_second());
     }
-    page.family(
+    exposition.family(
         "hafleet_certificate_ending_timestamp_seconds",
         Kind::Gauge,
         "Unix time from which a served TLS certificate is reported as expiring soon.",
     );
-    let near = served.iter();
-    let near: BTreeMap<_, _> = near
-        .filter_map(|one| Some((&one.name, one.near()?)))
+    let warning_starts = served.iter();
+    let warning_starts: BTreeMap<_, _> = warning_starts
+        .filter_map(|certificate| Some((&certificate.name, certificate.near()?)))
         .collect();
-    for (name, near) in near {
-        page.figure(&[("name", name)], near.as_second());
+    for (name, warning_starts) in warning_starts {
+        exposition.figure(&[("name", name)], warning_starts.as_second());
     }
 }
 
-fn problems(page: &mut Exposition, family: &str, help: &str, problems: &[Problem]) {
-    page.family(family, Kind::Gauge, help);
-    let mut told = std::collections::BTreeSet::new();
+fn problems(exposition: &mut Exposition, family: &str, help: &str, problems: &[Problem]) {
+    exposition.family(family, Kind::Gauge, help);
+    let mut written = std::collections::BTreeSet::new();
     for problem in problems
         .iter()
         .filter(|problem| problem.level > Level::Information)
     {
         let nodes = problem.nodes.join(",");
-        if told.insert((&problem.id, &problem.subject, nodes.clone())) {
+        if written.insert((&problem.id, &problem.subject, nodes.clone())) {
             let labels = [
                 ("id", problem.id.as_str()),
                 ("severity", problem.level.as_str()),
                 ("subject", &problem.subject),
                 ("nodes", &nodes),
             ];
-            page.figure(&labels, 1);
+            exposition.figure(&labels, 1);
         }
     }
 }
 
-/// Only the leader asks sources and writes names.
-fn sources(handles: &Sources, page: &mut Exposition) {
+/// Writes discovery and DNS metrics, which only the leader has.
+fn sources(handles: &Sources, exposition: &mut Exposition) {
     if let Some(status) = handles.discovery.status() {
-        let mut all = |name, help, figure: &dyn Fn(&v1::SourceStatus) -> i64| {
-            page.family(name, Kind::Gauge, help);
+        let mut write_family = |name, help, value: &dyn Fn(&v1::SourceStatus) -> i64| {
+            exposition.family(name, Kind::Gauge, help);
             for source in &status.sources {
                 let labels = [
                     ("source", source.query.as_str()),
                     ("kind", &source.kind),
                     ("from", &source.node_id),
                 ];
-                page.figure(&labels, figure(source));
+                exposition.figure(&labels, value(source));
             }
         };
-        all(
+        write_family(
             "hafleet_source_up",
             "1 if the last query of the discovery source succeeded.",
             &|source| i64::from(source.error.is_empty()),
         );
-        all(
+        write_family(
             "hafleet_source_servers",
             "Number of servers and services in the discovery source's last response.",
             &|source| i64::from(source.found),
         );
-        all(
+        write_family(
             "hafleet_source_answered_timestamp_seconds",
             "Unix time of the discovery source's last response, or 0 if it has not responded.",
             &|source| source.answered_at.as_ref().map_or(0, |at| at.seconds),
         );
-        page.family(
+        exposition.family(
             "hafleet_servers_held_back",
             Kind::Gauge,
             "Number of servers whose removal awaits approval or confirmation by further polls.",
         );
         for backend in &status.backends {
             let held = backend.held.as_ref().map_or(0, |held| held.going.len());
-            page.figure(&[("backend", &backend.backend)], held);
+            exposition.figure(&[("backend", &backend.backend)], held);
         }
     }
     if let Some(status) = handles.dns.status() {
-        page.family(
+        exposition.family(
             "hafleet_dns_name_published",
             Kind::Gauge,
             "1 if the DNS records of the name match the spec.",
         );
         for name in &status.names {
             let labels = [("name", name.name.as_str()), ("zone", &name.zone)];
-            page.figure(&labels, u8::from(name.held_back.is_empty()));
+            exposition.figure(&labels, u8::from(name.held_back.is_empty()));
         }
     }
 }

@@ -1,5 +1,5 @@
-//! HAProxy's statistics as figures, under the names of the exporter that HAProxy itself may be built with: what reads that one
-//! reads this. HAProxy is asked over its runtime socket, so its configuration needs no listener for it.
+//! Exports HAProxy's statistics under the metric names of its optional built-in exporter, so that existing dashboards
+//! work. The statistics come from the Runtime API, so HAProxy needs no extra listener.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,14 +12,13 @@ use super::names::{CHECK_STATES, COLUMNS, KINDS, PROCESS, RESPONSES, SERVER_STAT
 use super::selection::{Scope, Wanted};
 use Kind::{Counter, Gauge};
 
-/// How many servers of a backend are in which state, and how many health checks had which result. These are figures of backends
-/// for which servers have to be asked.
+/// The backend metrics that count servers by state and by check result. They require server rows.
 const AGGREGATES: [&str; 2] = [
     "haproxy_backend_agg_server_status",
     "haproxy_backend_agg_check_status",
 ];
 
-/// The states in which each kind of row may be.
+/// Returns the status metric of a row kind and its possible states.
 fn states(kind: RowKind) -> (&'static str, &'static [&'static str]) {
     match kind {
         RowKind::Server => ("haproxy_server_status", &SERVER_STATES),
@@ -29,58 +28,58 @@ fn states(kind: RowKind) -> (&'static str, &'static [&'static str]) {
     }
 }
 
-/// Writes what is `wanted` of what HAProxy says of itself; nothing where none runs, or it does not answer.
-pub(super) async fn tell(inspector: &Inspector, wanted: &Wanted, page: &mut Exposition) {
-    page.select(wanted.selection.clone());
-    let is_asked = |kind: &RowKind| {
-        wanted.has(Scope::Rows(*kind)) || (*kind == RowKind::Server && has_aggregates(wanted))
+/// Writes the metrics that `filter` selects. Writes nothing if HAProxy is down or unresponsive.
+pub(super) async fn tell(inspector: &Inspector, filter: &Wanted, exposition: &mut Exposition) {
+    exposition.select(filter.selection.clone());
+    let is_needed = |kind: &RowKind| {
+        filter.has(Scope::Rows(*kind)) || (*kind == RowKind::Server && has_aggregates(filter))
     };
-    let kinds = KINDS.into_iter().filter(is_asked);
+    let kinds = KINDS.into_iter().filter(is_needed);
     let mask = kinds.map(RowKind::mask).sum();
-    let words = match inspector.words(mask, wanted.has(Scope::Global)).await {
-        Ok(Some(words)) => words,
+    let output = match inspector.words(mask, filter.has(Scope::Global)).await {
+        Ok(Some(output)) => output,
         Ok(None) => return,
         Err(error) => {
             tracing::debug!(%error, "failed to read HAProxy statistics");
             return;
         }
     };
-    if wanted.has(Scope::Global) {
-        process(page, &ProcessInfo::parse(&words.info));
+    if filter.has(Scope::Global) {
+        process(exposition, &ProcessInfo::parse(&output.info));
     }
-    if wanted.has(Scope::StickTables) {
+    if filter.has(Scope::StickTables) {
         match inspector.stick_tables().await {
-            Ok(heads) => stick_tables(page, &heads),
+            Ok(headers) => stick_tables(exposition, &headers),
             Err(error) => tracing::debug!(%error, "failed to read HAProxy stick tables"),
         }
     }
-    if let Ok(statistics) = Statistics::parse(&words.stat) {
-        hafleet_kit::occupy(|| rows(page, &statistics, wanted));
+    if let Ok(statistics) = Statistics::parse(&output.stat) {
+        hafleet_kit::occupy(|| rows(exposition, &statistics, filter));
     }
 }
 
-fn has_aggregates(wanted: &Wanted) -> bool {
-    let has = |name: &&str| wanted.selection.has(name);
-    wanted.has(Scope::Rows(RowKind::Backend)) && AGGREGATES.iter().any(has)
+fn has_aggregates(filter: &Wanted) -> bool {
+    let has = |name: &&str| filter.selection.has(name);
+    filter.has(Scope::Rows(RowKind::Backend)) && AGGREGATES.iter().any(has)
 }
 
-fn process(page: &mut Exposition, info: &ProcessInfo) {
-    for (name, figure, kind) in PROCESS {
+fn process(exposition: &mut Exposition, info: &ProcessInfo) {
+    for (name, metric, kind) in PROCESS {
         if let Some(value) = info.number(name) {
-            page.family(figure, *kind, &format!("The {name} field of HAProxy's `show info`."))
+            exposition.family(metric, *kind, &format!("The {name} field of HAProxy's `show info`."))
                 .figure(&[], value);
         }
     }
-    // What it calls its machine is left out: all figures have the name of the node.
+    // HAProxy's own node name is omitted, because every sample has a `node` label.
     if let Some((_, version)) = info.fields().find(|(field, _)| *field == "Build info") {
-        page.family("haproxy_process_build_info", Gauge, "Always 1. The label gives the HAProxy version.")
+        exposition.family("haproxy_process_build_info", Gauge, "Always 1. The label gives the HAProxy version.")
             .figure(&[("version", version)], 1);
     }
 }
 
-/// Lines like `# table: app, type: ip, size:1024, used:0`.
-fn stick_tables(page: &mut Exposition, heads: &str) {
-    let figures = [
+/// Writes stick table metrics from lines such as `# table: app, type: ip, size:1024, used:0`.
+fn stick_tables(exposition: &mut Exposition, headers: &str) {
+    let metrics = [
         (
             "haproxy_sticktable_size",
             "size",
@@ -92,7 +91,7 @@ fn stick_tables(page: &mut Exposition, heads: &str) {
             "Current number of entries in the stick table.",
         ),
     ];
-    let heads: Vec<Vec<_>> = heads
+    let headers: Vec<Vec<_>> = headers
         .lines()
         .filter_map(|line| line.strip_prefix('#'))
         .map(|line| line.split(',').filter_map(|part| part.split_once(':')))
@@ -102,82 +101,83 @@ fn stick_tables(page: &mut Exposition, heads: &str) {
                 .collect()
         })
         .collect();
-    for (figure, field, help) in figures {
-        page.family(figure, Gauge, help);
-        for head in &heads {
-            let value = |wanted| {
-                head.iter()
-                    .find(|(name, _)| *name == wanted)
+    for (metric, field, help) in metrics {
+        exposition.family(metric, Gauge, help);
+        for header in &headers {
+            let value = |key| {
+                header.iter()
+                    .find(|(name, _)| *name == key)
                     .map(|(_, value)| *value)
             };
             if let (Some(table), Some(kind), Some(number)) =
                 (value("table"), value("type"), value(field))
             {
-                page.figure(&[("name", table), ("type", kind)], number);
+                exposition.figure(&[("name", table), ("type", kind)], number);
             }
         }
     }
 }
 
-/// A row, with the names of its frontend or backend, and of its server.
+/// A row with its encoded proxy, server or listener labels.
 type Named<'s> = (Row<'s>, Labels);
 
-fn rows(page: &mut Exposition, statistics: &Statistics, wanted: &Wanted) {
+fn rows(exposition: &mut Exposition, statistics: &Statistics, filter: &Wanted) {
     for (index, kind) in KINDS.into_iter().enumerate() {
-        if wanted.has(Scope::Rows(kind)) {
+        if filter.has(Scope::Rows(kind)) {
             let is_shown = |row: &Row<'_>| {
-                wanted.has_maintained || kind != RowKind::Server || state(*row) != "MAINT"
+                filter.has_maintained || kind != RowKind::Server || state(*row) != "MAINT"
             };
             let rows = statistics.of(kind).filter(is_shown);
-            let rows: Vec<_> = rows.map(|row| named(page, row)).collect();
-            of_kind(page, statistics, index, &rows);
-            if wanted.has_extra_counters {
-                extra_counters(page, statistics, kind, &rows);
+            let rows: Vec<_> = rows.map(|row| named(exposition, row)).collect();
+            of_kind(exposition, statistics, index, &rows);
+            if filter.has_extra_counters {
+                extra_counters(exposition, statistics, kind, &rows);
             }
         }
-        if kind == RowKind::Server && has_aggregates(wanted) {
-            aggregates(page, statistics);
+        if kind == RowKind::Server && has_aggregates(filter) {
+            aggregates(exposition, statistics);
         }
     }
 }
 
-/// The figures of all `rows` of the kind at `index` of [`KINDS`].
-fn of_kind(page: &mut Exposition, statistics: &Statistics, index: usize, rows: &[Named<'_>]) {
+/// Writes the metrics of `rows`, which are all of kind `KINDS[index]`.
+fn of_kind(exposition: &mut Exposition, statistics: &Statistics, index: usize, rows: &[Named<'_>]) {
     let kind = KINDS[index];
-    status(page, kind, rows);
+    status(exposition, kind, rows);
     if rows.is_empty() {
         return;
     }
     for column in COLUMNS {
-        let place = statistics.column(column.name);
-        let (Some(figure), Some(place)) = (column.figures[index], place) else {
+        let position = statistics.column(column.name);
+        let (Some(metric), Some(position)) = (column.figures[index], position) else {
             continue;
         };
         let help = format!("The {} column of HAProxy's `show stat`.", column.name);
-        page.family(figure, column.kind, &help);
+        exposition.family(metric, column.kind, &help);
         for (row, labels) in rows {
-            match (number(*row, place), column.is_ms) {
+            match (number(*row, position), column.is_ms) {
                 (None, _) => continue,
                 (Some(value), false) | (Some(value @ "0"), true) => {
-                    page.figure_with(labels, &[], value)
+                    exposition.figure_with(labels, &[], value)
                 }
                 (Some(value), true) => {
                     let milliseconds = value.parse().unwrap_or_default();
                     let seconds = Duration::from_millis(milliseconds).as_secs_f64();
-                    page.figure_with(labels, &[], &seconds.to_string())
+                    exposition.figure_with(labels, &[], &seconds.to_string())
                 }
             };
         }
     }
-    responses(page, kind, statistics, rows);
+    responses(exposition, kind, statistics, rows);
     if kind == RowKind::Server {
-        checks(page, statistics, rows);
+        checks(exposition, statistics, rows);
     }
 }
 
-/// What HAProxy's modules count. Their columns are behind one called `-`, and begin with the module's name: `h2_headers_rcvd`.
+/// Writes the counters of HAProxy's modules. Their columns follow the `-` column and start with the module name, as in
+/// `h2_headers_rcvd`.
 fn extra_counters(
-    page: &mut Exposition,
+    exposition: &mut Exposition,
     statistics: &Statistics,
     kind: RowKind,
     rows: &[Named<'_>],
@@ -194,101 +194,101 @@ fn extra_counters(
     };
     let columns = statistics.columns().enumerate();
     let extra = columns.skip_while(|(_, name)| *name != "-");
-    for (place, name) in extra.filter(|(_, name)| is_name(name)) {
-        if !rows.iter().any(|(row, _)| number(*row, place).is_some()) {
+    for (position, name) in extra.filter(|(_, name)| is_name(name)) {
+        if !rows.iter().any(|(row, _)| number(*row, position).is_some()) {
             continue;
         }
         let module = name.split('_').next().unwrap_or_default();
         let help = format!("The {name} column of HAProxy's `show stat`.");
-        page.family(&format!("haproxy_{kind}_{name}"), Kind::Unknown, &help);
+        exposition.family(&format!("haproxy_{kind}_{name}"), Kind::Unknown, &help);
         for (row, labels) in rows {
-            if let Some(value) = number(*row, place) {
-                page.figure_with(labels, &[("mod", module)], value);
+            if let Some(value) = number(*row, position) {
+                exposition.figure_with(labels, &[("mod", module)], value);
             }
         }
     }
 }
 
-/// A figure as HAProxy has written it; none where there is none.
-fn number<'s>(row: Row<'s>, place: usize) -> Option<&'s str> {
-    row.at(place).filter(|text| {
+/// Returns the text of a column if it is an integer.
+fn number<'s>(row: Row<'s>, position: usize) -> Option<&'s str> {
+    row.at(position).filter(|text| {
         let digits = text.strip_prefix('-').unwrap_or(text);
         !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit())
     })
 }
 
-fn named<'s>(page: &Exposition, row: Row<'s>) -> Named<'s> {
+fn named<'s>(exposition: &Exposition, row: Row<'s>) -> Named<'s> {
     let mut labels = vec![("proxy", row.proxy())];
     match row.kind() {
         RowKind::Server => labels.push(("server", row.service())),
         RowKind::Listener => labels.push(("listener", row.service())),
         RowKind::Frontend | RowKind::Backend => {}
     }
-    (row, page.labels(&labels))
+    (row, exposition.labels(&labels))
 }
 
-/// The state of a row, in the words of HAProxy's exporter.
+/// Returns the `state` label that HAProxy's exporter uses for a row.
 fn state<'s>(row: Row<'s>) -> &'s str {
     let word = row.status().split([' ', '(']).next().unwrap_or_default();
     match (row.kind(), word) {
-        // Nobody checks it, and it takes requests; a frontend that listens is OPEN.
+        // A server with "no check" accepts requests, and a listening frontend is OPEN.
         (RowKind::Server, "no") | (RowKind::Frontend, "OPEN") => "UP",
         (RowKind::Frontend, _) => "DOWN",
         (_, word) => word,
     }
 }
 
-/// One figure for each state, 1 for that which it is in.
-fn status(page: &mut Exposition, kind: RowKind, rows: &[Named<'_>]) {
-    let (figure, states) = states(kind);
-    page.family(figure, Gauge, "1 for the current state, 0 for the other states.");
+/// Writes one sample per state: 1 for the current state and 0 for the others.
+fn status(exposition: &mut Exposition, kind: RowKind, rows: &[Named<'_>]) {
+    let (metric, states) = states(kind);
+    exposition.family(metric, Gauge, "1 for the current state, 0 for the other states.");
     for (row, labels) in rows {
-        let is = state(*row);
+        let current = state(*row);
         for state in states {
-            let number = if *state == is { "1" } else { "0" };
-            page.figure_with(labels, &[("state", state)], number);
+            let number = if *state == current { "1" } else { "0" };
+            exposition.figure_with(labels, &[("state", state)], number);
         }
     }
 }
 
-/// What the last health check of a server came to; a star is there while the next one runs.
-fn result<'s>(row: Row<'s>, place: Option<usize>) -> &'s str {
-    let result = place.and_then(|place| row.at(place)).unwrap_or_default();
+/// Returns a server's last check result, without the `*` that marks a check in progress.
+fn result<'s>(row: Row<'s>, position: Option<usize>) -> &'s str {
+    let result = position.and_then(|position| row.at(position)).unwrap_or_default();
     result.trim_start_matches("* ")
 }
 
-fn checks(page: &mut Exposition, statistics: &Statistics, servers: &[Named<'_>]) {
-    let place = statistics.column("check_status");
+fn checks(exposition: &mut Exposition, statistics: &Statistics, servers: &[Named<'_>]) {
+    let position = statistics.column("check_status");
     let help = "1 for the result of the server's last health check. Other results are omitted.";
-    page.family("haproxy_server_check_status", Gauge, help);
+    exposition.family("haproxy_server_check_status", Gauge, help);
     for (row, labels) in servers {
-        let result = result(*row, place);
+        let result = result(*row, position);
         if !result.is_empty() {
-            page.figure_with(labels, &[("state", result)], "1");
+            exposition.figure_with(labels, &[("state", result)], "1");
         }
     }
 }
 
-fn aggregates(page: &mut Exposition, statistics: &Statistics) {
-    let place = statistics.column("check_status");
-    // Of each server its state and the result of its last check.
+fn aggregates(exposition: &mut Exposition, statistics: &Statistics) {
+    let position = statistics.column("check_status");
+    // The state and last check result of each server, by backend.
     let mut backends: BTreeMap<&str, Vec<[&str; 2]>> = BTreeMap::new();
     for row in statistics.of(RowKind::Server) {
         let servers = backends.entry(row.proxy()).or_default();
-        servers.push([state(row), result(row, place)]);
+        servers.push([state(row), result(row, position)]);
     }
     if backends.is_empty() {
         return;
     }
-    let mut count = |figure, help: &str, states: &[&str], which: usize| {
-        page.family(figure, Gauge, help);
+    let mut count = |metric, help: &str, states: &[&str], field: usize| {
+        exposition.family(metric, Gauge, help);
         for (backend, servers) in &backends {
             for state in states {
                 let number = servers
                     .iter()
-                    .filter(|server| server[which] == *state)
+                    .filter(|server| server[field] == *state)
                     .count();
-                page.figure(&[("proxy", backend), ("state", state)], number);
+                exposition.figure(&[("proxy", backend), ("state", state)], number);
             }
         }
     };
@@ -298,20 +298,20 @@ fn aggregates(page: &mut Exposition, statistics: &Statistics) {
     count(AGGREGATES[1], help, &CHECK_STATES, 1);
 }
 
-fn responses(page: &mut Exposition, kind: RowKind, statistics: &Statistics, rows: &[Named<'_>]) {
-    let figure = match kind {
+fn responses(exposition: &mut Exposition, kind: RowKind, statistics: &Statistics, rows: &[Named<'_>]) {
+    let metric = match kind {
         RowKind::Frontend => "haproxy_frontend_http_responses_total",
         RowKind::Backend => "haproxy_backend_http_responses_total",
         RowKind::Server => "haproxy_server_http_responses_total",
         RowKind::Listener => return,
     };
-    let places = RESPONSES.map(|(name, code)| (statistics.column(name), code));
+    let positions = RESPONSES.map(|(name, code)| (statistics.column(name), code));
     let help = "HTTP responses, by status code class.";
-    page.family(figure, Counter, help);
+    exposition.family(metric, Counter, help);
     for (row, labels) in rows {
-        for (place, code) in &places {
-            if let Some(value) = place.and_then(|place| number(*row, place)) {
-                page.figure_with(labels, &[("code", code)], value);
+        for (position, code) in &positions {
+            if let Some(value) = position.and_then(|position| number(*row, position)) {
+                exposition.figure_with(labels, &[("code", code)], value);
             }
         }
     }
@@ -327,23 +327,23 @@ mod tests {
         app,s3,0,0,MAINT (via app/s1),,,2,,,\napp,BACKEND,1,20,UP,12,19,1,,,\n";
 
     fn told(query: &str) -> Vec<String> {
-        let mut page = Exposition::new(Format::Text, &[]);
-        let wanted = Wanted::read(query).unwrap();
-        page.select(wanted.selection.clone());
-        rows(&mut page, &Statistics::parse(PAGE).unwrap(), &wanted);
-        let text = page.finish().concat();
+        let mut exposition = Exposition::new(Format::Text, &[]);
+        let filter = Wanted::read(query).unwrap();
+        exposition.select(filter.selection.clone());
+        rows(&mut exposition, &Statistics::parse(PAGE).unwrap(), &filter);
+        let text = exposition.finish().concat();
         text.lines().map(str::to_owned).collect()
     }
 
     #[track_caller]
-    fn assert_told(query: &str, line: &str, is_told: bool) {
+    fn assert_told(query: &str, line: &str, is_exported: bool) {
         let lines = told(query);
-        let found = lines.iter().any(|found| found.starts_with(line));
-        assert_eq!(found, is_told, "{line} in {lines:#?}");
+        let is_present = lines.iter().any(|is_present| is_present.starts_with(line));
+        assert_eq!(is_present, is_exported, "{line} in {lines:#?}");
     }
 
     #[test]
-    fn figures_have_the_names_and_units_of_haproxys_exporter() {
+    fn names_and_units_match_haproxy_exporter() {
         for line in [
             "haproxy_frontend_sessions_total{proxy=\"web\"} 40",
             "haproxy_frontend_status{proxy=\"web\",state=\"UP\"} 1",
@@ -359,14 +359,14 @@ mod tests {
     }
 
     #[test]
-    fn who_wants_less_gets_less() {
-        let [of_server, of_backend] = ["haproxy_server_", "haproxy_backend_sessions_total{"];
+    fn query_parameters_filter_metrics() {
+        let [server_metric, backend_metric] = ["haproxy_server_", "haproxy_backend_sessions_total{"];
         let in_maintenance = "haproxy_backend_agg_server_status{proxy=\"app\",state=\"MAINT\"} 1";
-        for (query, line, is_told) in [
-            ("scope=backend", of_server, false),
-            ("scope=backend", of_backend, true),
+        for (query, line, is_exported) in [
+            ("scope=backend", server_metric, false),
+            ("scope=backend", backend_metric, true),
             ("scope=backend", in_maintenance, true),
-            ("scope=server", of_backend, false),
+            ("scope=server", backend_metric, false),
             ("scope=server", in_maintenance, false),
             ("no-maint", in_maintenance, true),
             (
@@ -379,7 +379,7 @@ mod tests {
                 "haproxy_server_status{proxy=\"app\",server=\"s3\"",
                 false,
             ),
-            ("metrics=-haproxy_backend_sessions_total", of_backend, false),
+            ("metrics=-haproxy_backend_sessions_total", backend_metric, false),
             ("", "haproxy_frontend_h2", false),
             (
                 "extra-counters",
@@ -388,7 +388,7 @@ mod tests {
             ),
             ("extra-counters", "haproxy_server_h2_streams", false),
         ] {
-            assert_told(query, line, is_told);
+            assert_told(query, line, is_exported);
         }
     }
 }

@@ -1,11 +1,8 @@
-//! What machines ask over plain HTTP: whether this node should get traffic, whether its agent lives, the nodes of the fleet, and
-//! figures for Prometheus.
+//! The HTTP listener: readiness and liveness probes, Prometheus metrics and service discovery, and the dashboard.
 //!
-//! - [`exposition`]: Prometheus's text formats.
-//! - [`statsd`]: the same, for receivers to which figures are pushed.
-//! - [`dashboard`]: pages for people.
-//! - [`fleet`]: what the agent knows, as figures. [`haproxy`]: HAProxy's statistics, under the [`names`] of its own exporter, as far as
-//!   they are [`selection`].
+//! [`fleet`] exports the agent's metrics. [`haproxy`] exports HAProxy's statistics under the [`names`] of its built-in
+//! exporter, filtered by [`selection`]. [`exposition`] encodes both. [`statsd`] pushes metrics instead, and
+//! [`dashboard`] handles user sessions.
 
 pub(crate) mod dashboard;
 pub(crate) mod exposition;
@@ -54,7 +51,7 @@ use dashboard::{Logins, Services};
 use exposition::{Exposition, Format};
 use selection::Wanted;
 
-/// The handles from which metrics and pages are made.
+/// The handles that the HTTP handlers read.
 pub(crate) struct Sources {
     pub(crate) fleet: Fleet,
     pub(crate) local: LocalNode,
@@ -69,13 +66,12 @@ pub(crate) struct Sources {
     pub(crate) logins: Option<Logins>,
 }
 
-/// What the pages are made of.
 struct Pages {
     handles: Sources,
     config: HttpConfig,
 }
 
-/// Serves the listener until `stop`.
+/// Serves HTTP until `stop` is cancelled.
 pub(crate) async fn serve(
     listening: Option<(HttpConfig, Port)>,
     handles: Sources,
@@ -90,87 +86,87 @@ pub(crate) async fn serve(
     };
     let listener = port.listen().await;
     let tls = config.tls.then_some(&credentials);
-    let visitors = Visitors::listen(listener, tls.map(Arc::as_ref), limits, None);
-    let visitors = visitors.map_err(|error| with_causes(&error))?;
+    let acceptor = Visitors::listen(listener, tls.map(Arc::as_ref), limits, None);
+    let acceptor = acceptor.map_err(|error| with_causes(&error))?;
     tracing::info!(address = %config.listen, tls = config.tls, "listening for HTTP");
-    let for_people = handles.logins.clone();
-    let for_people = for_people
+    let dashboard_router = handles.logins.clone();
+    let dashboard_router = dashboard_router
         .map(|logins| dashboard::router(&config, logins, Arc::clone(&credentials), services));
-    let for_machines = router(Pages { handles, config });
-    let router = for_machines.merge(for_people.unwrap_or_default());
-    hafleet_api::http::serve(visitors, router, stop).await;
+    let monitoring_router = router(Pages { handles, config });
+    let router = monitoring_router.merge(dashboard_router.unwrap_or_default());
+    hafleet_api::http::serve(acceptor, router, stop).await;
     Ok(())
 }
 
-fn router(pages: Pages) -> Router {
-    let pages = Arc::new(pages);
-    // The same names again and again become short however little is done for it.
-    let short = CompressionLayer::new().quality(CompressionLevel::Fastest);
+fn router(state: Pages) -> Router {
+    let state = Arc::new(state);
+    // Metric names are so repetitive that the fastest level compresses well.
+    let compression = CompressionLayer::new().quality(CompressionLevel::Fastest);
     Router::new()
-        .route("/metrics", get(metrics).layer(short))
+        .route("/metrics", get(metrics).layer(compression))
         .route("/sd", get(targets))
-        .layer(from_fn_with_state(Arc::clone(&pages), admit))
-        // Balancers that ask these can show neither a token nor a certificate, and are told next to nothing.
+        .layer(from_fn_with_state(Arc::clone(&state), admit))
+        // Health probes cannot present credentials, and these responses reveal almost nothing.
         .route("/live", get(async || "alive\n"))
         .route("/ready", get(ready))
-        .with_state(pages)
+        .with_state(state)
 }
 
-/// Lets through who may read what the agent knows.
+/// Rejects unauthenticated requests with 401.
 async fn admit(
-    State(pages): State<Arc<Pages>>,
-    Extension(visitor): Extension<Visitor>,
+    State(state): State<Arc<Pages>>,
+    Extension(client): Extension<Visitor>,
     request: Request,
     next: Next,
 ) -> Response {
-    match pages.config.refuses(&visitor, request.headers()) {
+    match state.config.refuses(&client, request.headers()) {
         None => next.run(request).await,
-        Some(why) => (StatusCode::UNAUTHORIZED, format!("{why}\n")).into_response(),
+        Some(reason) => (StatusCode::UNAUTHORIZED, format!("{reason}\n")).into_response(),
     }
 }
 
 impl HttpConfig {
-    /// Why a caller is refused; none when they are not.
-    fn refuses(&self, visitor: &Visitor, headers: &HeaderMap) -> Option<&'static str> {
-        if visitor.caller.is_some() {
+    /// Returns the reason to reject a request, or `None` if it is allowed.
+    fn refuses(&self, client: &Visitor, headers: &HeaderMap) -> Option<&'static str> {
+        if client.caller.is_some() {
             return None;
         }
-        if let Some(shown) = headers.get(header::AUTHORIZATION) {
-            let shown = shown.to_str().unwrap_or_default();
-            // Prometheus names no scheme where it asks `/sd` (2.42, as Debian 12 has it).
-            let token = match shown.split_once(' ') {
+        if let Some(authorization) = headers.get(header::AUTHORIZATION) {
+            let authorization = authorization.to_str().unwrap_or_default();
+            // Prometheus 2.42 (Debian 12) omits the scheme in requests to `/sd`.
+            let token = match authorization.split_once(' ') {
                 Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => token,
-                _ => shown,
+                _ => authorization,
             };
             return self.refuses_token(Digest::of(token.trim().as_bytes()));
         }
-        let is_here = visitor.remote.ip().is_loopback() && self.listen.ip().is_loopback();
-        let is_page = headers.contains_key(header::ORIGIN) || !is_for_loopback(headers);
-        (!is_here || is_page || !self.tokens.is_empty()).then_some(
+        let is_local = client.remote.ip().is_loopback() && self.listen.ip().is_loopback();
+        let is_browser = headers.contains_key(header::ORIGIN) || !is_for_loopback(headers);
+        (!is_local || is_browser || !self.tokens.is_empty()).then_some(
             "authentication required: send the header Authorization: Bearer TOKEN, or a client certificate of the fleet",
         )
     }
 
-    /// The same of a token that is shown. Which file has a fault, and which fault, is no stranger's business.
-    fn refuses_token(&self, shown: Digest) -> Option<&'static str> {
-        let mut why = "unknown token";
+    /// Returns the reason to reject a token. Errors in token files are logged, not disclosed to the client.
+    fn refuses_token(&self, presented: Digest) -> Option<&'static str> {
+        let mut reason = "unknown token";
         for file in &self.tokens {
             match read_token(file) {
-                Ok(known) if known == shown => return None,
+                Ok(known) if known == presented => return None,
                 Ok(_) => {}
                 Err(error) => {
                     tracing::warn!(error, "cannot use a file in http.tokens");
-                    why = "unknown token, and one of this agent's token files is unusable; see `hafleet status`";
+                    reason = "unknown token, and one of this agent's token files is unusable; see `hafleet status`";
                 }
             }
         }
-        Some(why)
+        Some(reason)
     }
 }
 
-/// Whether this node should get traffic: its HAProxy serves what it was given, and nobody has drained it.
-async fn ready(State(pages): State<Arc<Pages>>) -> Response {
-    let handles = &pages.handles;
+/// Responds with 200 if HAProxy is serving a configuration and the node is not drained.
+async fn ready(State(state): State<Arc<Pages>>) -> Response {
+    let handles = &state.handles;
     let view = handles.fleet.view();
     let Some(own) = view.member(&handles.fleet.node) else {
         return unready("this node is still starting");
@@ -192,17 +188,17 @@ async fn ready(State(pages): State<Arc<Pages>>) -> Response {
     }
 }
 
-fn unready(why: &str) -> Response {
-    (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")).into_response()
+fn unready(reason: &str) -> Response {
+    (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response()
 }
 
-/// The nodes of the fleet, as Prometheus's HTTP service discovery takes them. All have the port of this one.
-async fn targets(State(pages): State<Arc<Pages>>) -> Response {
-    let handles = &pages.handles;
+/// Lists the nodes for Prometheus HTTP service discovery. Assumes that all nodes use this node's HTTP port.
+async fn targets(State(state): State<Arc<Pages>>) -> Response {
+    let handles = &state.handles;
     let status = handles.status.status(&handles.fleet.view());
-    let port = pages.config.listen.port();
-    let there = status.nodes.iter().filter(|node| !node.removed);
-    let targets = there.filter_map(|node| {
+    let port = state.config.listen.port();
+    let members = status.nodes.iter().filter(|node| !node.removed);
+    let targets = members.filter_map(|node| {
         let address: SocketAddr = node.address.parse().ok()?;
         Some(json!({
             "targets": [SocketAddr::new(address.ip(), port).to_string()],
@@ -217,13 +213,13 @@ async fn targets(State(pages): State<Arc<Pages>>) -> Response {
     Json(targets.collect::<Vec<_>>()).into_response()
 }
 
-/// What the agent knows and what is wanted of HAProxy, in the format that is asked for.
-async fn metrics(State(pages): State<Arc<Pages>>, uri: Uri, headers: HeaderMap) -> Response {
-    let wanted = match Wanted::read(uri.query().unwrap_or_default()) {
-        Ok(wanted) => wanted,
-        Err(why) => return (StatusCode::BAD_REQUEST, format!("{why}\n")).into_response(),
+/// Serves the agent's metrics and the selected HAProxy metrics in the negotiated format.
+async fn metrics(State(state): State<Arc<Pages>>, uri: Uri, headers: HeaderMap) -> Response {
+    let filter = match Wanted::read(uri.query().unwrap_or_default()) {
+        Ok(filter) => filter,
+        Err(reason) => return (StatusCode::BAD_REQUEST, format!("{reason}\n")).into_response(),
     };
-    let handles = &pages.handles;
+    let handles = &state.handles;
     let format = Format::accepted(&headers);
     let labels = [
         ("fleet", handles.fleet.name.to_string()),
@@ -232,10 +228,10 @@ async fn metrics(State(pages): State<Arc<Pages>>, uri: Uri, headers: HeaderMap) 
     let mut exposition = Exposition::new(format, &labels);
     fleet::tell(handles, &mut exposition);
     fleet::clients(handles, &mut exposition).await;
-    haproxy::tell(&handles.local.renderer.inspector, &wanted, &mut exposition).await;
-    let kind = [(header::CONTENT_TYPE, format.content_type())];
-    let parts = exposition.finish().into_iter().map(Ok::<_, Infallible>);
-    (kind, Body::from_stream(stream::iter(parts))).into_response()
+    haproxy::tell(&handles.local.renderer.inspector, &filter, &mut exposition).await;
+    let content_type = [(header::CONTENT_TYPE, format.content_type())];
+    let chunks = exposition.finish().into_iter().map(Ok::<_, Infallible>);
+    (content_type, Body::from_stream(stream::iter(chunks))).into_response()
 }
 
 #[cfg(test)]
@@ -255,24 +251,24 @@ mod tests {
     }
 
     #[test]
-    fn figures_are_for_this_machine_or_for_who_shows_a_token() {
+    fn metrics_require_loopback_or_token() {
         let open = HttpConfig {
             listen: "127.0.0.1:7443".parse().unwrap(),
             tls: false,
             tokens: Vec::new(),
             dashboard: false,
         };
-        let here = visitor("127.0.0.1:40000");
-        assert_eq!(open.refuses(&here, &HeaderMap::new()), None);
-        let page = with(header::HOST, "rebound.example.com");
-        assert!(open.refuses(&here, &page).is_some());
-        let far = HttpConfig {
+        let local = visitor("127.0.0.1:40000");
+        assert_eq!(open.refuses(&local, &HeaderMap::new()), None);
+        let rebound = with(header::HOST, "rebound.example.com");
+        assert!(open.refuses(&local, &rebound).is_some());
+        let public = HttpConfig {
             listen: "192.0.2.1:7443".parse().unwrap(),
             tls: true,
             ..open.clone()
         };
         assert!(
-            far.refuses(&visitor("192.0.2.9:40000"), &HeaderMap::new())
+            public.refuses(&visitor("192.0.2.9:40000"), &HeaderMap::new())
                 .is_some()
         );
 
@@ -285,21 +281,21 @@ mod tests {
             tokens: vec![file],
             ..open
         };
-        let shown = |token: &str| with(header::AUTHORIZATION, &format!("Bearer {token}"));
-        let known = shown("0123456789abcdef0123456789abcdef");
+        let bearer = |token: &str| with(header::AUTHORIZATION, &format!("Bearer {token}"));
+        let known = bearer("0123456789abcdef0123456789abcdef");
         assert_eq!(guarded.refuses(&visitor("192.0.2.9:40000"), &known), None);
         let bare = with(header::AUTHORIZATION, "0123456789abcdef0123456789abcdef");
-        assert_eq!(guarded.refuses(&here, &bare), None);
+        assert_eq!(guarded.refuses(&local, &bare), None);
         assert!(
             guarded
-                .refuses(&here, &shown("another token of the same length"))
+                .refuses(&local, &bearer("another token of the same length"))
                 .is_some()
         );
-        assert!(guarded.refuses(&here, &HeaderMap::new()).is_some());
+        assert!(guarded.refuses(&local, &HeaderMap::new()).is_some());
 
-        let for_all = std::os::unix::fs::PermissionsExt::from_mode(0o644);
-        std::fs::set_permissions(&guarded.tokens[0], for_all).unwrap();
-        let why = guarded.refuses(&here, &known).unwrap();
-        assert!(why.contains("hafleet status"), "{why}");
+        let world_readable = std::os::unix::fs::PermissionsExt::from_mode(0o644);
+        std::fs::set_permissions(&guarded.tokens[0], world_readable).unwrap();
+        let reason = guarded.refuses(&local, &known).unwrap();
+        assert!(reason.contains("hafleet status"), "{reason}");
     }
 }

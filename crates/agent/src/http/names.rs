@@ -1,22 +1,22 @@
-//! The names that HAProxy's own exporter gives to what `show stat` and `show info` say.
+//! Maps the fields of `show stat` and `show info` to the metric names of HAProxy's built-in exporter.
 
 use hafleet_query::RowKind;
 
 use super::exposition::Kind;
 use Kind::{Counter, Gauge};
 
-/// A column of `show stat` and its figures.
+/// A column of `show stat` and the metrics derived from it.
 pub(super) struct Column {
     pub(super) name: &'static str,
-    /// The name for each of [`KINDS`]; the column says nothing of the others.
+    /// The metric name for each of [`KINDS`], or `None` if the column does not apply.
     pub(super) figures: [Option<&'static str>; KINDS.len()],
     pub(super) kind: Kind,
-    /// The statistics have milliseconds, and figures seconds.
+    /// Whether the value must be converted from milliseconds to seconds.
     pub(super) is_ms: bool,
 }
 
-/// Lines of: the column, its kind, its unit (`n` a number, `ms` a time), of which rows it tells (`F`rontends, `B`ackends,
-/// `S`ervers, `L`isteners), and what the figures' names have behind the kind of row.
+/// Builds the column table. Each line gives the column, the metric type, the unit (`n` for a number, `ms` for a time),
+/// the row kinds (`F`rontend, `B`ackend, `S`erver, `L`istener) and the suffix of the metric name.
 macro_rules! columns {
     ($($name:literal $kind:ident $unit:ident [$($row:ident)*] $figure:literal;)*) => {
         &[$(Column {
@@ -111,7 +111,7 @@ pub(super) const COLUMNS: &[Column] = columns! {
     "need_conn_est" Gauge n [S] "need_connections_current";
 };
 
-/// Responses by the first digit of their status.
+/// The response counter columns and their `code` labels.
 pub(super) const RESPONSES: [(&str, &str); 6] = [
     ("hrsp_1xx", "1xx"),
     ("hrsp_2xx", "2xx"),
@@ -121,7 +121,7 @@ pub(super) const RESPONSES: [(&str, &str); 6] = [
     ("hrsp_other", "other"),
 ];
 
-/// Lines of `show info`, each with what its figure's name has behind `haproxy_process_`.
+/// Builds the table of `show info` fields. Each metric name is prefixed with `haproxy_process_`.
 macro_rules! process {
     ($($name:literal $kind:ident $figure:literal;)*) => {
         &[$(($name, concat!("haproxy_process_", $figure), $kind)),*]
@@ -187,7 +187,7 @@ pub(super) const PROCESS: &[(&str, &str, Kind)] = process! {
     "BusyPolling" Gauge "busy_polling_enabled";
     "FailedResolutions" Gauge "failed_resolutions";
     "TotalBytesOut" Counter "bytes_out_total";
-    // HAProxy 2.6 writes it so.
+    // HAProxy 2.6 misspells this field.
     "TotalSplicdedBytesOut" Counter "spliced_bytes_out_total";
     "TotalSplicedBytesOut" Counter "spliced_bytes_out_total";
     "BytesOutRate" Gauge "bytes_out_rate";
@@ -196,7 +196,7 @@ pub(super) const PROCESS: &[(&str, &str, Kind)] = process! {
     "PatternsFreed" Counter "patterns_freed_total";
 };
 
-/// The kinds of rows, in the order in which their figures come.
+/// The row kinds, in output order.
 pub(super) const KINDS: [RowKind; 4] = [
     RowKind::Frontend,
     RowKind::Backend,
@@ -204,10 +204,10 @@ pub(super) const KINDS: [RowKind; 4] = [
     RowKind::Listener,
 ];
 
-/// The states of servers, as HAProxy's exporter has them.
+/// The `state` labels of servers in HAProxy's exporter.
 pub(super) const SERVER_STATES: [&str; 5] = ["DOWN", "UP", "MAINT", "DRAIN", "NOLB"];
 
-/// The results of health checks.
+/// The `state` labels of health check results.
 pub(super) const CHECK_STATES: [&str; 16] = [
     "HANA", "SOCKERR", "L4OK", "L4TOUT", "L4CON", "L6OK", "L6TOUT", "L6RSP", "L7TOUT", "L7RSP",
     "L7OK", "L7OKC", "L7STS", "PROCERR", "PROCTOUT", "PROCOK",

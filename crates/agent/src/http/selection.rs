@@ -1,5 +1,5 @@
-//! Which of HAProxy's figures a scrape wants. The parameters are those of HAProxy's own exporter (its README, "metrics filtering"), and
-//! mean the same.
+//! Parses the query parameters that filter HAProxy's metrics. They match those of HAProxy's built-in exporter (see
+//! "metrics filtering" in its README).
 
 use std::collections::BTreeSet;
 
@@ -7,14 +7,13 @@ use hafleet_query::RowKind;
 
 use super::exposition::Selection;
 
-/// What figures are about.
+/// A value of the `scope` parameter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Scope {
-    /// The process.
+    /// Process-wide metrics.
     Global,
     /// Frontends, backends, servers or listeners.
     Rows(RowKind),
-    /// Stick tables.
     StickTables,
 }
 
@@ -27,27 +26,27 @@ const SCOPES: [(&str, Scope); 6] = [
     ("sticktable", Scope::StickTables),
 ];
 
-/// What is wanted.
+/// The HAProxy metrics that a scrape requests.
 #[derive(Debug)]
 pub(super) struct Wanted {
     scopes: BTreeSet<Scope>,
-    /// By name (`metrics`).
+    /// The `metrics` parameter.
     pub(super) selection: Selection,
-    /// Also of servers in maintenance; not with `no-maint`.
+    /// Whether servers in maintenance are included. `no-maint` clears it.
     pub(super) has_maintained: bool,
-    /// Also what HAProxy's modules count (`extra-counters`).
+    /// Whether the counters of HAProxy's modules are included (`extra-counters`).
     pub(super) has_extra_counters: bool,
 }
 
 impl Wanted {
-    /// Reads the query of a request. Without parameters that is all but what modules count.
+    /// Parses a query string. The default is everything except extra counters.
     ///
     /// # Errors
-    /// Which scope is none, and which there are.
+    /// Fails on an unknown scope, and lists the valid ones.
     pub(super) fn read(query: &str) -> Result<Self, String> {
         let all = || SCOPES.iter().map(|(_, scope)| *scope);
         let mut scopes = None::<BTreeSet<_>>;
-        let mut wanted = Self {
+        let mut filter = Self {
             scopes: BTreeSet::new(),
             selection: Selection::default(),
             has_maintained: true,
@@ -60,7 +59,7 @@ impl Wanted {
                     match &*value {
                         "" => scopes.clear(),
                         "*" => scopes.extend(all()),
-                        // Figures of name servers are left out.
+                        // Resolver metrics are not exported.
                         "resolver" => {}
                         value => {
                             scopes.insert(scope(value)?);
@@ -69,14 +68,14 @@ impl Wanted {
                 }
                 "metrics" => value
                     .split(',')
-                    .for_each(|name| wanted.selection.read(name)),
-                "no-maint" => wanted.has_maintained = false,
-                "extra-counters" => wanted.has_extra_counters = true,
+                    .for_each(|name| filter.selection.read(name)),
+                "no-maint" => filter.has_maintained = false,
+                "extra-counters" => filter.has_extra_counters = true,
                 _ => {}
             }
         }
-        wanted.scopes = scopes.unwrap_or_else(|| all().collect());
-        Ok(wanted)
+        filter.scopes = scopes.unwrap_or_else(|| all().collect());
+        Ok(filter)
     }
 
     pub(super) fn has(&self, scope: Scope) -> bool {
@@ -85,9 +84,9 @@ impl Wanted {
 }
 
 fn scope(value: &str) -> Result<Scope, String> {
-    let found = SCOPES.iter().find(|(name, _)| *name == value);
+    let entry = SCOPES.iter().find(|(name, _)| *name == value);
     let names = || SCOPES.map(|(name, _)| name).join(", ");
-    found
+    entry
         .map(|(_, scope)| *scope)
         .ok_or_else(|| format!("unknown scope {value:?}; use {}, or * for all", names()))
 }
@@ -97,13 +96,13 @@ mod tests {
     use super::*;
 
     fn scopes(query: &str) -> Vec<&'static str> {
-        let wanted = Wanted::read(query).unwrap();
-        let scopes = SCOPES.iter().filter(|(_, scope)| wanted.has(*scope));
+        let filter = Wanted::read(query).unwrap();
+        let scopes = SCOPES.iter().filter(|(_, scope)| filter.has(*scope));
         scopes.map(|(name, _)| *name).collect()
     }
 
     #[test]
-    fn parameters_mean_what_they_mean_to_haproxys_exporter() {
+    fn parameters_match_haproxy_exporter() {
         assert_eq!(scopes("").len(), 6);
         assert_eq!(scopes("no-maint=&other=1").len(), 6);
         assert_eq!(scopes("scope=backend&scope=global"), ["global", "backend"]);
@@ -116,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn figures_are_named_to_be_told_or_left_out() {
+    fn metrics_parameter_includes_and_excludes_families() {
         let has = |query: &str, name: &str| Wanted::read(query).unwrap().selection.has(name);
         assert!(has("metrics=-b", "a") && !has("metrics=-b", "b"));
         assert!(has("metrics=a,c", "a") && !has("metrics=a&metrics=c", "b"));

@@ -1,17 +1,16 @@
-//! Figures as StatsD's and DogStatsD's lines, put together to datagrams.
+//! Encodes metrics as StatsD or DogStatsD lines and packs them into datagrams.
 
 use std::fmt::Write as _;
 
 use super::metrics::{Figures, Key, Subject};
 use crate::config::{StatsdConfig, StatsdFormat};
 
-/// What every receiver reads whole, and every network carries in one piece.
+/// The largest payload that common receivers accept and that networks carry without fragmentation.
 const MAX_DATAGRAM: usize = 1_432;
 
-/// The datagrams that say `figures` of `node`.
-pub(super) fn datagrams(config: &StatsdConfig, node: &str, figures: &Figures) -> Vec<String> {
-    let gauges = figures.gauges.iter().map(|figure| (figure, 'g'));
-    let counters = figures.counters.iter().map(|figure| (figure, 'c'));
+pub(super) fn datagrams(config: &StatsdConfig, node: &str, batch: &Figures) -> Vec<String> {
+    let gauges = batch.gauges.iter().map(|metric| (metric, 'g'));
+    let counters = batch.counters.iter().map(|metric| (metric, 'c'));
     let mut datagrams: Vec<String> = Vec::new();
     for ((key, value), kind) in gauges.chain(counters) {
         let line = match config.format {
@@ -29,11 +28,11 @@ pub(super) fn datagrams(config: &StatsdConfig, node: &str, figures: &Figures) ->
     datagrams
 }
 
-/// Names say what the figure is about.
+/// Formats a StatsD line, which has the subject in the metric name.
 fn plain_line(config: &StatsdConfig, node: &str, key: &Key, value: u64, kind: char) -> String {
     let (subject, name) = key;
     let (prefix, node) = (plain(&config.prefix, true), plain(node, false));
-    let about = match subject {
+    let scope = match subject {
         Subject::Process => String::new(),
         Subject::Frontend(frontend) => format!(".frontend.{}", plain(frontend, false)),
         Subject::Backend(backend) => format!(".backend.{}", plain(backend, false)),
@@ -41,13 +40,13 @@ fn plain_line(config: &StatsdConfig, node: &str, key: &Key, value: u64, kind: ch
             format!(".server.{}.{}", plain(backend, false), plain(name, false))
         }
     };
-    format!("{prefix}.{node}{about}.{name}:{value}|{kind}")
+    format!("{prefix}.{node}{scope}.{name}:{value}|{kind}")
 }
 
-/// Tags say it.
+/// Formats a DogStatsD line, which has the subject in tags.
 fn tagged_line(config: &StatsdConfig, node: &str, key: &Key, value: u64, kind: char) -> String {
     let (subject, name) = key;
-    let (about, tags) = match subject {
+    let (scope, tags) = match subject {
         Subject::Process => ("", String::new()),
         Subject::Frontend(frontend) => {
             (".frontend", format!(",frontend:{}", plain(frontend, true)))
@@ -59,20 +58,20 @@ fn tagged_line(config: &StatsdConfig, node: &str, key: &Key, value: u64, kind: c
         }
     };
     let (prefix, node) = (plain(&config.prefix, true), plain(node, true));
-    let mut line = format!("{prefix}{about}.{name}:{value}|{kind}|#node:{node}{tags}");
+    let mut line = format!("{prefix}{scope}.{name}:{value}|{kind}|#node:{node}{tags}");
     for (tag, value) in &config.tags {
-        // Writing to memory does not fail.
+        // Writing to a `String` cannot fail.
         let _ = write!(line, ",{}:{}", plain(tag, false), plain(value, true));
     }
     line
 }
 
-/// A word that no receiver mangles. In a plain name a dot would be one more level.
-fn plain(text: &str, may_have_dots: bool) -> String {
-    let is_plain =
-        |c: char| c.is_ascii_alphanumeric() || "-_".contains(c) || (may_have_dots && c == '.');
+/// Replaces unsafe characters with `_`. In a StatsD name, a dot would add a hierarchy level.
+fn plain(text: &str, allow_dots: bool) -> String {
+    let is_safe =
+        |c: char| c.is_ascii_alphanumeric() || "-_".contains(c) || (allow_dots && c == '.');
     text.chars()
-        .map(|c| if is_plain(c) { c } else { '_' })
+        .map(|c| if is_safe(c) { c } else { '_' })
         .collect()
 }
 
@@ -83,7 +82,7 @@ mod tests {
 
     use super::*;
 
-    fn sent(format: StatsdFormat, figures: &Figures) -> Vec<String> {
+    fn sent(format: StatsdFormat, batch: &Figures) -> Vec<String> {
         let config = StatsdConfig {
             receivers: Vec::new(),
             format,
@@ -91,7 +90,7 @@ mod tests {
             prefix: "hafleet".into(),
             tags: BTreeMap::from([("env".into(), "a,b".into())]),
         };
-        let datagrams = datagrams(&config, "lb1", figures);
+        let datagrams = datagrams(&config, "lb1", batch);
         assert!(datagrams.iter().all(|sent| sent.len() <= MAX_DATAGRAM));
         datagrams
     }
@@ -105,19 +104,19 @@ mod tests {
     }
 
     #[test]
-    fn each_format_says_in_its_own_way_what_a_figure_is_about() {
-        let figures = Figures {
+    fn subject_is_encoded_in_name_or_tags() {
+        let batch = Figures {
             gauges: [up("web1.example.com")].into(),
             counters: [((Subject::Frontend("web".into()), "sessions"), 40)].into(),
         };
         assert_eq!(
-            sent(StatsdFormat::Statsd, &figures),
+            sent(StatsdFormat::Statsd, &batch),
             [
                 "hafleet.lb1.server.app.web1_example_com.up:1|g\nhafleet.lb1.frontend.web.sessions:40|c"
             ]
         );
         assert_eq!(
-            sent(StatsdFormat::Dogstatsd, &figures),
+            sent(StatsdFormat::Dogstatsd, &batch),
             [
                 "hafleet.server.up:1|g|#node:lb1,backend:app,name:web1.example.com,env:a_b\n\
               hafleet.frontend.sessions:40|c|#node:lb1,frontend:web,env:a_b"
@@ -126,13 +125,13 @@ mod tests {
     }
 
     #[test]
-    fn many_figures_are_many_datagrams() {
+    fn large_batch_is_split_into_datagrams() {
         let gauges = (100..300).map(|number| up(&format!("server{number}")));
-        let figures = Figures {
+        let batch = Figures {
             gauges: gauges.collect(),
             ..Figures::default()
         };
-        let datagrams = sent(StatsdFormat::Statsd, &figures);
+        let datagrams = sent(StatsdFormat::Statsd, &batch);
         assert_eq!(datagrams.len(), 6);
         assert_eq!(datagrams.join("\n").lines().count(), 200);
     }

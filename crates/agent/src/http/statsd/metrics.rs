@@ -1,4 +1,4 @@
-//! What is told of HAProxy in one round: gauges summed over all processes, and by how much counters have grown in each.
+//! Computes the metrics of one StatsD interval: gauges summed over all HAProxy processes, and counter deltas.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use hafleet_haproxy::ProcessWords;
 use hafleet_query::{ProcessInfo, Row, RowKind, ServerState, Statistics, statistics};
 
-/// What a figure is about.
+/// The HAProxy object that a metric describes.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Subject {
     Process,
@@ -15,28 +15,28 @@ pub(super) enum Subject {
     Server { backend: String, name: String },
 }
 
-/// A subject, and the figure's name.
+/// A subject and a metric name.
 pub(super) type Key = (Subject, &'static str);
 
-/// The figures of one round.
+/// The metrics of one interval.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Figures {
     pub(super) gauges: BTreeMap<Key, u64>,
-    /// By how much each has grown since the last round; those that have not are left out.
+    /// The increase of each counter since the last interval. Unchanged counters are omitted.
     pub(super) counters: BTreeMap<Key, u64>,
 }
 
-/// What counters were in the last round, for each process by its id. A new process begins at 0, while the one before it goes on
-/// counting what it still serves.
+/// The previous counter values, by PID. After a reload, the new process starts at zero while the old process keeps
+/// counting.
 #[derive(Debug)]
 pub(super) struct Counted {
     begun: Instant,
-    /// What clients had in the last round.
+    /// The node's client totals in the last interval.
     clients: statistics::Figures,
     totals: BTreeMap<u64, BTreeMap<Key, u64>>,
 }
 
-/// Gauges that say how much there is, and add up over processes.
+/// The gauges that are summed over processes, with their `show stat` columns.
 const AMOUNTS: [(&str, &str); 2] = [("current_sessions", "scur"), ("queue", "qcur")];
 
 const COUNTERS: [(&str, &str); 7] = [
@@ -58,68 +58,68 @@ impl Counted {
         }
     }
 
-    /// What `clients` have of all processes, and the figures of the one that serves and of those that finish. None where the first
-    /// tells none.
+    /// Returns the metrics of the `serving` and `old` processes, together with the node's `clients` totals. Returns
+    /// `None` if the serving process's output cannot be parsed.
     pub(super) fn round(
         &mut self,
         clients: statistics::Figures,
         serving: &ProcessWords,
         old: &[ProcessWords],
     ) -> Option<Figures> {
-        let mut figures = Figures::default();
-        let mut seen = BTreeSet::new();
-        self.process(serving, &mut seen, &mut figures)?;
-        for words in old {
-            self.process(words, &mut seen, &mut figures);
+        let mut batch = Figures::default();
+        let mut pids = BTreeSet::new();
+        self.process(serving, &mut pids, &mut batch)?;
+        for output in old {
+            self.process(output, &mut pids, &mut batch);
         }
-        self.totals.retain(|process, _| seen.contains(process));
+        self.totals.retain(|process, _| pids.contains(process));
         let key = |name| (Subject::Process, name);
         let connections = key("current_connections");
-        figures.gauges.insert(connections, clients.connections);
-        let before = std::mem::replace(&mut self.clients, clients);
-        let requests = clients.requests.saturating_sub(before.requests);
-        let errors = clients.errors.saturating_sub(before.errors);
-        let grown = [(key("requests"), requests), (key("errors"), errors)];
-        let grown = grown.into_iter().filter(|(_, grown)| *grown > 0);
-        figures.counters.extend(grown);
-        Some(figures)
+        batch.gauges.insert(connections, clients.connections);
+        let previous = std::mem::replace(&mut self.clients, clients);
+        let requests = clients.requests.saturating_sub(previous.requests);
+        let errors = clients.errors.saturating_sub(previous.errors);
+        let deltas = [(key("requests"), requests), (key("errors"), errors)];
+        let deltas = deltas.into_iter().filter(|(_, deltas)| *deltas > 0);
+        batch.counters.extend(deltas);
+        Some(batch)
     }
 
-    /// Adds the figures of one process, of which the first that is `seen` serves. One that was replaced since it was asked comes
-    /// again among the old ones, and is only counted on.
+    /// Adds the metrics of one process. The first process added to `pids` is the serving process. If it was replaced
+    /// between the queries, it appears again as an old process, and only its counters are updated.
     fn process(
         &mut self,
-        words: &ProcessWords,
-        seen: &mut BTreeSet<u64>,
-        figures: &mut Figures,
+        output: &ProcessWords,
+        pids: &mut BTreeSet<u64>,
+        batch: &mut Figures,
     ) -> Option<()> {
-        let info = ProcessInfo::parse(&words.info);
-        let page = Statistics::parse(&words.stat).ok()?;
+        let info = ProcessInfo::parse(&output.info);
+        let statistics = Statistics::parse(&output.stat).ok()?;
         let id = info.number("Pid")?;
-        let serves = seen.is_empty();
-        let is_new = seen.insert(id);
+        let is_serving = pids.is_empty();
+        let is_new = pids.insert(id);
         let uptime = Duration::from_secs(info.number("Uptime_sec").unwrap_or_default());
-        // The agent before this one has told what a process has counted that is older than this.
-        let was_told = !self.totals.contains_key(&id) && uptime > self.begun.elapsed();
-        let before = self.totals.entry(id).or_default();
+        // If the process predates this agent, the previous agent has already sent its counts.
+        let was_reported = !self.totals.contains_key(&id) && uptime > self.begun.elapsed();
+        let previous = self.totals.entry(id).or_default();
         let mut count = |subject: &Subject, name, total: u64| {
             let key = (subject.clone(), name);
-            let last = before.insert(key.clone(), total).unwrap_or_default();
-            // A server that was removed and added again began at 0.
-            let grown = total.checked_sub(last).unwrap_or(total);
-            if grown > 0 && !was_told {
-                *figures.counters.entry(key).or_default() += grown;
+            let last = previous.insert(key.clone(), total).unwrap_or_default();
+            // The counters of a server that was removed and added again restart at zero.
+            let delta = total.checked_sub(last).unwrap_or(total);
+            if delta > 0 && !was_reported {
+                *batch.counters.entry(key).or_default() += delta;
             }
         };
         let mut gauge = |subject: &Subject, name, value| {
             if is_new {
-                *figures.gauges.entry((subject.clone(), name)).or_default() += value;
+                *batch.gauges.entry((subject.clone(), name)).or_default() += value;
             }
         };
-        if let Some(connections) = info.number("CumConns").filter(|_| serves) {
+        if let Some(connections) = info.number("CumConns").filter(|_| is_serving) {
             gauge(&Subject::Process, "cum_connections", connections);
         }
-        for row in page.rows() {
+        for row in statistics.rows() {
             let Some(subject) = Subject::of(row) else {
                 continue;
             };
@@ -129,11 +129,11 @@ impl Counted {
                 }
             }
             match row.kind() {
-                RowKind::Server if serves => {
+                RowKind::Server if is_serving => {
                     let state = ServerState::of(row);
                     gauge(&subject, "up", u64::from(state == ServerState::Up));
                 }
-                RowKind::Backend if serves => {
+                RowKind::Backend if is_serving => {
                     if let Some(servers) = row.number("act") {
                         gauge(&subject, "active_servers", servers);
                     }
@@ -179,9 +179,9 @@ mod tests {
         }
     }
 
-    fn sessions(figures: &Figures) -> Option<u64> {
+    fn sessions(batch: &Figures) -> Option<u64> {
         let web = (Subject::Frontend("web".into()), "sessions");
-        figures.counters.get(&web).copied()
+        batch.counters.get(&web).copied()
     }
 
     fn clients(connections: u64, errors: u64) -> statistics::Figures {
@@ -193,15 +193,15 @@ mod tests {
     }
 
     #[test]
-    fn over_a_reload_both_processes_count() {
-        let mut counted = Counted::new();
-        let mut round = |serving, old: &[_]| counted.round(clients(6, 2), &serving, old).unwrap();
+    fn old_and_new_processes_count_across_reload() {
+        let mut tracker = Counted::new();
+        let mut round = |serving, old: &[_]| tracker.round(clients(6, 2), &serving, old).unwrap();
         let first = round(words(7, 0, 40), &[]);
         assert_eq!(sessions(&first), Some(40));
         assert_eq!(first.counters[&(Subject::Process, "errors")], 2);
         let same = round(words(7, 0, 40), &[]);
         assert_eq!((sessions(&same), same.counters.len()), (None, 0));
-        // Process 8 serves, and 7 finishes what it has.
+        // Process 8 is serving, and process 7 is draining.
         let both = round(words(8, 0, 5), &[words(7, 1, 42)]);
         assert_eq!(sessions(&both), Some(7));
         let connections = (Subject::Process, "current_connections");
@@ -213,13 +213,13 @@ mod tests {
         assert_eq!(both.gauges[&(up, "up")], 1);
         let later = round(words(8, 0, 6), &[]);
         assert_eq!(sessions(&later), Some(1));
-        assert_eq!(counted.totals.len(), 1);
+        assert_eq!(tracker.totals.len(), 1);
     }
 
     #[test]
-    fn what_an_earlier_agent_has_told_is_not_told_again() {
-        let mut counted = Counted::new();
-        let mut round = |serving| counted.round(clients(0, 0), &serving, &[]).unwrap();
+    fn counts_from_before_agent_start_are_not_resent() {
+        let mut tracker = Counted::new();
+        let mut round = |serving| tracker.round(clients(0, 0), &serving, &[]).unwrap();
         let first = round(words(7, 3_600, 1_000_000));
         assert_eq!(sessions(&first), None);
         let next = round(words(7, 3_610, 1_000_003));

@@ -1,6 +1,6 @@
-//! HAProxy's key figures, pushed to receivers of StatsD or DogStatsD.
+//! Pushes HAProxy's main metrics to StatsD or DogStatsD receivers.
 //!
-//! The two formats are not mixed: receivers of one mangle or drop lines of the other.
+//! The formats are never mixed, because a receiver of one corrupts or drops lines of the other.
 
 mod lines;
 mod metrics;
@@ -18,10 +18,9 @@ use tokio::time::timeout;
 use crate::config::StatsdConfig;
 use metrics::Counted;
 
-/// How long looking up a name and sending may take.
+/// The timeout for resolving one receiver and sending to it.
 const DEADLINE: Duration = Duration::from_secs(2);
 
-/// Sends figures.
 pub(crate) struct StatsdLoop {
     config: StatsdConfig,
     local: LocalNode,
@@ -54,39 +53,39 @@ impl StatsdLoop {
         let clients = self.local.figures().await.ok()?.all;
         let serving = inspector.words(mask, true).await.ok()??;
         let old = inspector.words_of_old_processes().await;
-        let figures = occupy(|| self.counted.round(clients, &serving, &old))?;
+        let batch = occupy(|| self.counted.round(clients, &serving, &old))?;
         let node = self.local.fleet.node.as_str();
-        Some(lines::datagrams(&self.config, node, &figures))
+        Some(lines::datagrams(&self.config, node, &batch))
     }
 
     async fn send(&self, datagrams: &[String]) -> Result<(), String> {
-        let mut failed = Vec::new();
+        let mut errors = Vec::new();
         for receiver in &self.config.receivers {
-            let sent = timeout(DEADLINE, send(receiver, datagrams)).await;
-            let sent = sent.unwrap_or_else(|_| Err("timed out".to_owned()));
-            if let Err(error) = sent {
-                failed.push(format!("{receiver}: {error}"));
+            let result = timeout(DEADLINE, send(receiver, datagrams)).await;
+            let result = result.unwrap_or_else(|_| Err("timed out".to_owned()));
+            if let Err(error) = result {
+                errors.push(format!("{receiver}: {error}"));
             }
         }
-        match failed.is_empty() {
+        match errors.is_empty() {
             true => Ok(()),
-            false => Err(failed.join("; ")),
+            false => Err(errors.join("; ")),
         }
     }
 }
 
 async fn send(receiver: &str, datagrams: &[String]) -> Result<(), String> {
-    let words = |error: std::io::Error| error.to_string();
-    let address = lookup_host(receiver).await.map_err(words)?.next();
+    let to_message = |error: std::io::Error| error.to_string();
+    let address = lookup_host(receiver).await.map_err(to_message)?.next();
     let address = address.ok_or("the host name resolves to no address")?;
-    let any: SocketAddr = match address {
+    let local_address: SocketAddr = match address {
         SocketAddr::V4(_) => ([0, 0, 0, 0], 0).into(),
         SocketAddr::V6(_) => ([0_u16; 8], 0).into(),
     };
-    let socket = UdpSocket::bind(any).await.map_err(words)?;
-    socket.connect(address).await.map_err(words)?;
+    let socket = UdpSocket::bind(local_address).await.map_err(to_message)?;
+    socket.connect(address).await.map_err(to_message)?;
     for datagram in datagrams {
-        socket.send(datagram.as_bytes()).await.map_err(words)?;
+        socket.send(datagram.as_bytes()).await.map_err(to_message)?;
     }
     Ok(())
 }
@@ -98,13 +97,13 @@ impl Reconcile for StatsdLoop {
         let Some(datagrams) = self.read().await else {
             return Outcome::Inert("HAProxy statistics are unavailable");
         };
-        let sent = self.send(&datagrams).await;
-        let error = sent.as_ref().err().cloned();
+        let result = self.send(&datagrams).await;
+        let error = result.as_ref().err().cloned();
         self.local
             .fleet
             .cluster
             .report(|report| report.unsent_figures = error);
-        match sent {
+        match result {
             Ok(()) => Outcome::Done,
             Err(error) => Outcome::Failed(error),
         }
