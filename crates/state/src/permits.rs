@@ -160,7 +160,7 @@ mod tests {
         let permit = permits.take(&viewer("ada")).await.unwrap();
         let (finish, finished) = std::sync::mpsc::channel::<()>();
         let parse = within_deadline(Some(permit), move || finished.recv());
-        // The paused clock does not advance by itself while a blocking task runs.
+        // The paused clock does not auto-advance while a blocking task runs.
         let (result, ()) = tokio::join!(biased; parse, tokio::time::advance(PARSE_DEADLINE));
         assert!(result.unwrap_err().to_string().contains("limit of 25 s"));
         assert_eq!(permits.of(&viewer("ada")).available_permits(), 0);

@@ -1,4 +1,5 @@
 //! Tests of sealing, key sharing and key rotation.
+
 use std::collections::BTreeMap;
 
 use hafleet_cluster::machines::blank_report;

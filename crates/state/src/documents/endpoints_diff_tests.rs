@@ -1,4 +1,5 @@
 //! Tests of the comparison of endpoints.
+
 use std::net::IpAddr;
 
 use super::*;

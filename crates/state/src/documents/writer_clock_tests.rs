@@ -1,4 +1,5 @@
 //! Tests of expiry clocks under clock skew, late delivery and restarts.
+
 use hafleet_model::{Digest, DocumentKind, Header, Revision, Term};
 
 use super::*;
