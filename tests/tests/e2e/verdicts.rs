@@ -315,3 +315,31 @@ fn queued_apply_does_not_undo_the_change_that_it_waited_for() {
         );
     }
 }
+
+#[test]
+#[ignore = "needs root"]
+fn plan_warns_about_rollouts_only_if_there_are_waves() {
+    const ACCESS: &str = "access: [{deny: [192.0.2.1]}]";
+    let fleet = fleet(2, &spec("", ""));
+    let plan = |spec: &str| {
+        let file = fleet.scratch().file("plan.yaml", spec);
+        fleet
+            .client()
+            .run(&["plan", file.to_str().unwrap(), "--output", "json"])
+            .expect_code(0)
+            .json::<v1::PlanSpecResponse>()
+    };
+    let has_caveat = |plan: &v1::PlanSpecResponse| {
+        let mut warnings = plan.warnings.iter();
+        warnings.any(|warning| warning.message.contains("can fail a rollout"))
+    };
+
+    let direct = plan(&spec(ACCESS, ""));
+    assert!(direct.waves.is_empty(), "{direct:?}");
+    assert!(!has_caveat(&direct), "{direct:?}");
+
+    fleet.apply_everywhere(1, &staged("", ""));
+    let in_waves = plan(&staged(ACCESS, ""));
+    assert!(!in_waves.waves.is_empty(), "{in_waves:?}");
+    assert!(has_caveat(&in_waves), "{in_waves:?}");
+}

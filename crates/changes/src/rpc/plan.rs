@@ -55,7 +55,10 @@ pub async fn plan(
         .ask_haproxy(&candidate, spec)
         .await?
         .warnings;
-    warnings.extend(changes.validator.caveats(&candidate.spec, &BTreeSet::new()));
+    let waves = changes.rollouts.waves_of(spec);
+    if !waves.is_empty() {
+        warnings.extend(changes.validator.caveats(&candidate.spec, &BTreeSet::new()));
+    }
     if !this_node_only {
         warnings.extend(check_undo(&changes.fleet, spec, &author, None, permit.as_ref()).await?);
     }
@@ -84,7 +87,7 @@ pub async fn plan(
         nodes.sort_by(|a, b| a.node_id.cmp(&b.node_id));
     }
     Ok(Response::new(v1::PlanSpecResponse {
-        waves: changes.rollouts.waves_of(spec),
+        waves,
         base_revision: base_revision.unwrap_or_default(),
         diff,
         nodes,
