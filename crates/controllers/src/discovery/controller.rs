@@ -232,7 +232,7 @@ impl LeaderTask for DiscoveryController {
             return Outcome::Failed(error);
         }
         let (pending, approver) = self.serve();
-        if self.lead.as_ref().is_none_or(|lead| lead.spec.is_none()) {
+        if self.lead.as_ref().is_none_or(|term_state| term_state.spec.is_none()) {
             self.show();
             return Outcome::Inert("the fleet has no spec yet");
         }

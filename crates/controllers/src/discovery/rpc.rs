@@ -8,7 +8,7 @@ use hafleet_state::Fleet;
 use tonic::{Request, Response};
 
 use super::container_messages::answer_of;
-use super::requests::{Confirmed, DiscoveryHandle, Request as Asked, Unconfirmed};
+use super::requests::{Confirmed, DiscoveryHandle, Request as QueuedRequest, Unconfirmed};
 use crate::task_handle::has_just_begun;
 
 /// How long to wait for an approval to be written.
@@ -76,7 +76,7 @@ pub async fn publish(
     fleet.expect_leader()?;
     let result = answer_of(report, node.as_str())
         .map_err(|error| Failure::invalid("found", error.to_string()))?;
-    discovery.ask(Asked::Publish { node, result });
+    discovery.ask(QueuedRequest::Publish { node, result });
     Ok(Response::new(v1::PublishFoundResponse {}))
 }
 

@@ -68,12 +68,12 @@ fn holder_of(ownership: &Ownership) -> v1::DnsHolder {
 }
 
 fn node_of(id: &NodeId, node: &NodeEvidence) -> v1::DnsNode {
-    use v1::dns_node::Standing as Word;
+    use v1::dns_node::Standing as ApiStanding;
     let (standing, reason) = match node.standing() {
-        Standing::InService => (Word::InService, ""),
-        Standing::Draining => (Word::Draining, ""),
-        Standing::Out(reason) => (Word::Out, reason),
-        Standing::Doubtful(reason) => (Word::Doubtful, reason),
+        Standing::InService => (ApiStanding::InService, ""),
+        Standing::Draining => (ApiStanding::Draining, ""),
+        Standing::Out(reason) => (ApiStanding::Out, reason),
+        Standing::Doubtful(reason) => (ApiStanding::Doubtful, reason),
     };
     v1::DnsNode {
         id: id.to_string(),
