@@ -97,7 +97,7 @@ fn addresses_leave_drained_and_failed_nodes_but_not_uncertain_ones() {
         assert!(
             actual
                 .iter()
-                .any(|(id, to, actual)| id == "a" && to != "lb1" && actual == reason),
+                .any(|(id, to, cause)| id == "a" && to != "lb1" && cause == reason),
             "{actual:?}"
         );
         assert_eq!(snapshot.stranded(&nodes).len(), 2, "a and c");
