@@ -82,25 +82,25 @@ fn invalid_load_balancers_are_rejected_with_their_path() {
             "port 5432 is taken by load balancer Shop, for TCP",
         ),
         ("  hosts: [www.example.com]\n", "", "give this one `hosts`"),
-        ("- name: blog", "- name: Shop", "is there twice"),
+        ("- name: blog", "- name: Shop", "is already the name of another load balancer"),
         (
             "policies: [app]",
             "policies: [no]",
-            "there is no policy \"no\"",
+            "unknown policy \"no\"",
         ),
-        ("JSESSIONID", "a b", "is no cookie"),
+        ("JSESSIONID", "a b", "is not a supported cookie name"),
         (
             "  hosts:",
             "  attributes: {access_log: {enabled: true, prefix: ../x}}\n  hosts:",
-            "no place in S3",
+            "not a valid S3 location",
         ),
         (
             "  hosts:",
             "  attributes: {access_log: {interval: 7}}\n  hosts:",
             "5 or 60 minutes",
         ),
-        ("protocol: tcp", "protocol: ssl", "SSL needs one"),
-        ("web1, 192", "'web 1', 192", "is no instance"),
+        ("protocol: tcp", "protocol: ssl", "an SSL listener requires a certificate"),
+        ("web1, 192", "'web 1', 192", "is not a valid instance"),
     ] {
         let text = TWO.replace(from, to).replace("'*.lb.", "'lb.");
         let error = fault(&text);
