@@ -191,7 +191,9 @@ pub(crate) async fn start_agent() -> Result<(), Failure> {
     loop {
         // The agent sets this text with sd_notify; it must match the agent's `daemon::notify`.
         let status = property(AGENT, "StatusText");
-        if status.starts_with("in fleet") && !status.contains("nobody leads") {
+        // Older agents report "nobody leads".
+        let is_leaderless = status.contains("no leader") || status.contains("nobody leads");
+        if status.starts_with("in fleet") && !is_leaderless {
             return Ok(());
         }
         if tokio::time::Instant::now() >= deadline {
