@@ -68,7 +68,7 @@ fn agent_ports_are_forbidden() {
     ] {
         let (address, error) = placed(instance, 6666);
         assert_eq!(address, None, "{instance}");
-        assert!(error.contains("a port of the agent of lb1"), "{error}");
+        assert!(error.contains("an agent port of lb1"), "{error}");
         assert!(
             error.starts_with(&format!("instance {instance} of shop")),
             "{error}"
