@@ -49,7 +49,7 @@ pub async fn run(config: Config, features: Features) -> Result<(), AgentError> {
                 ready = &mut ready => break ready?,
                 _ = terminate.recv() => stop.cancel(),
                 _ = interrupt.recv() => stop.cancel(),
-                fall = panics.first() => return Err(AgentError::Fell(fall)),
+                failure = panics.first() => return Err(AgentError::Fell(failure)),
             }
         }
     };
@@ -68,8 +68,8 @@ pub async fn run(config: Config, features: Features) -> Result<(), AgentError> {
         left = leaving.done() => Ok(Some(left)),
         error = cluster.failed() => Err(AgentError::Died(error)),
         // The panic hook reports more detail than the task's `JoinError`.
-        fall = panics.first() => Err(AgentError::Fell(fall)),
-        fall = tasks.fallen() => Err(AgentError::Fell(fall)),
+        failure = panics.first() => Err(AgentError::Fell(failure)),
+        failure = tasks.fallen() => Err(AgentError::Fell(failure)),
     };
     match &result {
         Ok(None) => tracing::info!("agent stopping; HAProxy keeps running"),

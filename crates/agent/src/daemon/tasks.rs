@@ -129,7 +129,7 @@ impl Tasks {
 #[cfg(debug_assertions)]
 #[expect(
     clippy::panic,
-    reason = "asked for by a test, and only in debug builds"
+    reason = "requested by a test, and only in debug builds"
 )]
 fn panic_if_asked(name: &str) {
     if std::env::var(PANIC_VARIABLE).is_ok_and(|requested| requested == name) {
